@@ -324,3 +324,46 @@ def test_the_package_of_the_protocol_has_its_proto_files() -> None:
     """Programs generate clients in other languages from them, also in an editable installation."""
     installed = {path.name: path.read_bytes() for path in Path(v1.__path__[0]).glob("*.proto")}
     assert installed == {path.name: path.read_bytes() for path in ROOT.glob("proto/k*/v1/*.proto")}
+
+
+_NEEDS_A_LOOP = re.compile(r"\basyncio\.|\.watch\(|\b(clean_up|keep_open|current_caller)\(")
+
+_ALWAYS_IN_THE_LOOP = (
+    # Their callers have entered the event loop.
+    "batch.py:_read_source",
+    "batch.py:_send_when_there_is_room",
+    "batch.py:_write_and_report",
+    "cache/computations.py:_refresh",
+    "cache/computations.py:in_background",
+    "cache/writer.py:await_release",
+    "election.py:_pause",
+    # Objects that belong to an event loop.
+    "flags/local_copy.py",
+    "near_cache/updater.py",
+    "queue/attempt.py",
+    "queue/consumer.py",
+    "queue/results.py",
+    "queue/search.py",
+    "queue/taken_job.py",
+    "queue/worker/",
+    "shared/",
+)
+
+
+def test_patterns_enter_the_event_loop_before_they_use_it() -> None:
+    """A blocking caller runs a coroutine in its own thread, where asyncio would raise an error.
+
+    Iterators and `with` blocks always run in the event loop.
+    """
+    folder, wrong = CLIENT / "patterns", []
+    for path in sources(folder):
+        for node in ast.walk(tree_of(path)):
+            if not isinstance(node, ast.AsyncFunctionDef) or node.name.startswith("__a"):
+                continue
+            name = f"{path.relative_to(folder).as_posix()}:{node.name}"
+            is_iterator = any(isinstance(one, ast.Yield) for one in ast.walk(node))
+            code = "\n".join(map(ast.unparse, node.body[bool(ast.get_docstring(node)) :]))
+            is_early = _NEEDS_A_LOOP.search(code.partition("await enter_event_loop()")[0])
+            if is_early and not is_iterator and not name.startswith(_ALWAYS_IN_THE_LOOP):
+                wrong.append(name)
+    assert wrong == []

@@ -59,10 +59,7 @@ STORE_CLASSES: Final = {
 inherits from `BlockingKV`. A method that `SyncKV` defines itself is not generated."""
 
 IN_CALLING_THREAD: Final = {"Reader", "KV", "Atomic", "Leases"}
-"""The classes of the store whose coroutines begin in the calling thread: see `SyncKV.run`."""
-
-STARTS_HERE: Final = "starts_in_calling_thread"
-"""The decorator that says the same about a class or a method of a pattern."""
+"""The classes of the store whose coroutines begin in the calling thread, as in all patterns."""
 
 BLOCKING_IMPORTS: Final = {
     **dict.fromkeys(("Blocking", "entries", "items"), "kvorum._blocking.wrapper"),
@@ -140,11 +137,7 @@ def declaration(function: Function, body: str | None = None) -> ast.stmt:
     """Return the function for threads. `body` replaces its statements."""
     translated: ast.FunctionDef = Translation().visit(deepcopy(function))
     marks = translated.decorator_list
-    translated.decorator_list = [
-        mark
-        for mark in marks
-        if not (mentions(mark, STARTS_HERE) or mentions(mark, "needed_by_commit"))
-    ]
+    translated.decorator_list = [mark for mark in marks if not mentions(mark, "needed_by_commit")]
     if not has_mark(function, "overload"):
         text = docstring(function)
         statements = translated.body[len(text) :] if body is None else ast.parse(body).body
@@ -410,8 +403,7 @@ def pattern_method(
     if block := AROUND.get(f"{owner.name}.{method.name}"):
         call = call.replace("stop=stop", "stop=flag")
         return f"with {block}: {pattern_call(method, 'self._kv', call)}"
-    is_here = has_mark(owner, STARTS_HERE) or has_mark(method, STARTS_HERE)
-    return at_once(owner, method) + pattern_call(method, "self._kv", call, is_here=is_here)
+    return at_once(owner, method) + pattern_call(method, "self._kv", call)
 
 
 def pattern_constructor(owner: ast.ClassDef, method: Function) -> str:
@@ -439,13 +431,13 @@ def pattern_function(function: Function) -> ast.stmt:
     return declaration(function, pattern_call(function, kv, call))
 
 
-def pattern_call(function: Function, kv: str, call: str, *, is_here: bool = False) -> str:
-    """Return the statements that run the call in the event loop, and callbacks in this thread."""
+def pattern_call(function: Function, kv: str, call: str) -> str:
+    """Return the statements that begin the call in this thread, and run its callbacks there."""
     if isinstance(function, ast.FunctionDef):
         return returning(function, call)
     if is_iterator(function):
         return f"return toolkit.iterate({kv}, {call})"
-    work = f"lambda {'store' if '(store' in call else '_'}: {call}" + ", start_here=True" * is_here
+    work = f"lambda {'store' if '(store' in call else '_'}: {call}, start_here=True"
     if "thread." in call or mentions(function, "in_calling_thread"):
         first = f"thread = threads.calling_thread({kv})\n"
         runner = "thread"

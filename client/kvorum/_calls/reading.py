@@ -32,6 +32,7 @@ from kvorum._calls.ranges import encode_range, note_empty
 from kvorum._platform.primitives import running_loop
 from kvorum._shared.declined import DECLINED, Declined
 from kvorum._threads.bodies import open_bodies
+from kvorum._threads.caller import enter_event_loop
 from kvorum._transport.namespace import NamespaceBackend
 from kvorum.codecs import (
     Codec,
@@ -658,6 +659,7 @@ async def read_pages(
 
     page = await read(None)
     while not page.complete:
+        await enter_event_loop()
         following = asyncio.create_task(read(page.cursor), name="kvorum scan")
         following.add_done_callback(_retrieve_error)
         try:

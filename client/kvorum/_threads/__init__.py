@@ -5,6 +5,7 @@
     blocks.py       the `with` block of a thread on an asynchronous context manager
     bodies.py       whether the body of a transaction makes a call
     together.py     several blocking functions of one thread, whose coroutines run at once
+    line.py         coroutines of any threads that take turns
     opening.py      opens an object in the event loop of another thread
     clean_up.py     coroutines that continue if their caller is cancelled
     exit_hooks.py   coroutines that run when the process ends, by SIGTERM or by an exit

@@ -59,6 +59,16 @@ class LoopThread:
         """Whether the caller's next coroutine may begin in its thread instead of the event loop."""
         return not self.is_current and joinable(self.call) is None
 
+    def check_caller(self) -> None:
+        """Raise like `submit` if the caller cannot wait for the event loop."""
+        if self.is_current:
+            raise InvalidArgument(
+                "a function that runs in the event loop of the store cannot call the store for "
+                "threads: call the store before, or use the KV that the function receives"
+            )
+        if self._stopped:
+            raise Closed("the store is closed")
+
     def run_here(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine in the calling thread, and return or raise its result.
 
@@ -172,15 +182,9 @@ class LoopThread:
                 if not self.is_here:
                     forks.keep(self._loop, asyncio.all_tasks(self._loop))
                     self._start()
-        if self.is_current:
+        if self.is_current or not (self.is_here and self._schedule(request)):
             request.coroutine.close()
-            raise InvalidArgument(
-                "a function that runs in the event loop of the store cannot call the store for "
-                "threads: call the store before, or use the KV that the function receives"
-            )
-        if not (self.is_here and self._schedule(request)):
-            request.coroutine.close()
-            raise Closed("the store is closed")
+            self.check_caller()
 
     def _schedule(self, request: "_Request[Any]") -> bool:
         with self._lock:

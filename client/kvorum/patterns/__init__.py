@@ -29,6 +29,9 @@ Rules of this package:
   and `kvorum.toolkit`. Neither the store nor `KV` depends on a pattern.
 - `kvorum.toolkit` is frozen. A new helper from the inner packages belongs to `kvorum._toolkit`,
   which is private. Reads and writes still use the public calls of the store.
+- For a blocking caller, a coroutine begins in the calling thread. Many threads can therefore run
+  the methods of one object at once. A coroutine awaits `toolkit.enter_event_loop` before it uses
+  asyncio, a watch, or an object that belongs to the event loop.
 - The docstring of a module lists the keys that it writes.
 - Names that the program chooses are checked (`keys.check_name`). Text from outside is escaped
   (`keys.escape`).

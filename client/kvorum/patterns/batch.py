@@ -46,6 +46,7 @@ from kvorum.toolkit import (
     Deadline,
     check_count,
     check_store,
+    enter_event_loop,
     partition_count,
     partition_of,
     prepared,
@@ -405,6 +406,7 @@ class _Batch:
 
     async def write_in_bulk(self, source: Iterable[Any] | AsyncIterable[Any]) -> BatchResult:
         """Write the items in several transactions."""
+        await enter_event_loop()
         try:
             async with asyncio.TaskGroup() as self._tasks:
                 failure = await self._read_source(source)
@@ -563,6 +565,7 @@ async def _in_each_partition(
     """
     if partitions == 1:
         return [await work(items)]
+    await enter_event_loop()
     parts: defaultdict[int, list[T]] = defaultdict(list)
     for item in items:
         parts[partition_of(key_of(item), partitions)].append(item)

@@ -21,7 +21,6 @@ from kvorum.errors import InvalidArgument, NotAnInteger, OutOfBounds
 from kvorum.kv import KV
 from kvorum.model import Sum
 from kvorum.patterns.shared.arguments import Id, check_id, check_type, check_writes
-from kvorum.patterns.shared.marks import starts_in_calling_thread
 from kvorum.toolkit import (
     Deadline,
     check_amount,
@@ -54,7 +53,6 @@ Adding = Atomic | Transaction | SyncAtomic | SyncTransaction
 """The types of `kv.atomic()` and of an attempt of `kv.transaction()`."""
 
 
-@starts_in_calling_thread
 class Counter:
     """An integer of 64 bits to which many clients add.
 
@@ -160,7 +158,6 @@ class Counter:
         return f"<Counter {self._key}>"
 
 
-@starts_in_calling_thread
 class ShardedCounter:
     """A counter that is divided into shards. `add` changes a random shard, and `get` returns the
     sum.

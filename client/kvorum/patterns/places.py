@@ -13,7 +13,7 @@ from kvorum.kv import KV
 from kvorum.patterns.queue.listing import queue_names
 from kvorum.patterns.queue.queue import Queue
 from kvorum.patterns.queue.reports import QueueStatistics
-from kvorum.toolkit import has_hash_tag, partition_count, partition_of
+from kvorum.toolkit import enter_event_loop, has_hash_tag, partition_count, partition_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +40,7 @@ async def is_foreign(kv: KV, name: str) -> bool:
 
 async def places_with(kv: KV, name: str, prefix: str) -> list[Place]:
     """Return the pattern `name` in each partition that has a key with the prefix."""
+    await enter_event_loop()
     stores = await kv.partitions()
     pages = await asyncio.gather(*(one.list(prefix, limit=1, keys_only=True) for one in stores))
     return [
@@ -51,6 +52,7 @@ async def places_with(kv: KV, name: str, prefix: str) -> list[Place]:
 
 async def find_queues(kv: KV, prefix: str = "") -> list[Place]:
     """Like `queue_names`, for all partitions. Equal names are in the order of their partitions."""
+    await enter_event_loop()
     stores = await kv.partitions()
     found = await asyncio.gather(*(queue_names(one, prefix) for one in stores))
 

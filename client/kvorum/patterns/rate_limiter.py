@@ -23,7 +23,6 @@ from kvorum.kv import KV
 from kvorum.model import Algorithm, RateLimit, RateLimitState
 from kvorum.patterns.shared.arguments import Id, check_id, check_type
 from kvorum.patterns.shared.computed_windows import windows_of
-from kvorum.patterns.shared.marks import starts_in_calling_thread
 from kvorum.toolkit import check_store, sleep_while_open
 
 _FIRST_JITTER_SECONDS: Final = 0.01
@@ -185,7 +184,6 @@ class RateLimiter:
             reset=reset,
         )
 
-    @starts_in_calling_thread
     async def check(
         self, identifier: Id, cost: int = 1, *, timeout: float | None = None
     ) -> RateDecision:
@@ -256,7 +254,6 @@ class RateLimiter:
             ),
         )
 
-    @starts_in_calling_thread
     async def peek(self, identifier: Id, *, timeout: float | None = None) -> RateStanding:
         """Return the state of the limit without taking anything. It is true if it has room."""
         rule = self.rule(identifier, cost=0)
@@ -264,7 +261,6 @@ class RateLimiter:
         [state] = answer.results[0].states
         return RateStanding(*_standing_fields(self, state, answer.at), more_after=state.more_after)
 
-    @starts_in_calling_thread
     async def reset(self, identifier: Id, *, timeout: float | None = None) -> None:
         """Forget the events of the identifier."""
         await self._kv.rate_limit(self.rule(identifier, cost=0, reset=True), timeout=timeout)

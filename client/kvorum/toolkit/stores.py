@@ -7,11 +7,11 @@ awaits the result. Therefore the kind is checked before the first call.
 import asyncio
 from collections.abc import Callable, Coroutine, Hashable
 from contextlib import AbstractAsyncContextManager
-from contextvars import Context
 from dataclasses import dataclass
 from typing import Any, Final
 
 from kvorum._platform.clocks import monotonic
+from kvorum._threads.caller import enter_event_loop
 from kvorum._threads.loop_thread import LoopThread
 from kvorum.errors import Closed, InvalidArgument
 from kvorum.kv import KV
@@ -64,6 +64,7 @@ def check_open(kv: KV) -> None:
 
 async def sleep_while_open(kv: KV, seconds: float) -> None:
     """Sleep, but return early if the store is closed. A blocking `close` waits for all calls."""
+    await enter_event_loop()
     moved = kv._backend.connection.time  # noqa: SLF001 - only patterns need this
     end = monotonic() + moved.seconds + seconds
     while (left := end - monotonic() - moved.seconds) > 0:
@@ -95,12 +96,9 @@ def store_identity(kv: KV) -> Hashable:
 
 def async_store(kv: SyncKV) -> KV:
     """Return the `KV` behind a store for threads. Use it only in the event loop of this store."""
-
-    async def return_store(store: KV) -> KV:
-        return store
-
-    # In its own context, this does not count as the first call of a function of `SyncKV.together`.
-    return Context().run(check_sync_store(kv).run, return_store)
+    thread_of(check_sync_store(kv)).check_caller()
+    store: KV = unwrap(kv)
+    return store
 
 
 def sync_store(kv: KV) -> SyncKV:

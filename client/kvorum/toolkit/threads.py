@@ -25,7 +25,7 @@ from typing import Any, Generic, ParamSpec, Self, TypeVar, overload
 
 from kvorum._calls.deadline import Deadline
 from kvorum._platform.greenlets import caller_id, mailbox, starter
-from kvorum._platform.primitives import RLock
+from kvorum._platform.primitives import RLock, running_loop
 from kvorum._threads.bodies import act_for_caller
 from kvorum._threads.caller import run_for, start_in_caller
 from kvorum._threads.loop_thread import awaited_by
@@ -147,7 +147,8 @@ async def in_calling_thread(function: Callable[[], T], deadline: Deadline) -> T:
     blocks would otherwise keep the turn of the task, and keep the store from closing.
     """
     task, thread = _waiting.get() or (None, None)
-    if thread is None or task is not asyncio.current_task():
+    if thread is None or running_loop() is None or task is not asyncio.current_task():
+        stay_alone()
         return function()
     return await thread._call(function, deadline)  # noqa: SLF001 - a class of this module
 
@@ -172,7 +173,7 @@ class CallingThread:
         self._requested = mailbox()
         self._start = starter("kvorum pattern")
         self._lock = RLock()
-        self._has_left = False
+        self._has_left = self._has_items = False
 
     @overload
     def function(self, function: None) -> None: ...
@@ -200,6 +201,7 @@ class CallingThread:
         item at a time, and `prepared` takes batches.
         """
         if isinstance(items, Iterable) and not isinstance(items, Collection):
+            self._has_items = True
             return _ThreadItems(items, self._run_in_thread)
         return items
 
@@ -207,7 +209,10 @@ class CallingThread:
         """Like `SyncKV.run`, and run the functions that the work requests in this thread."""
         thread = thread_of(self._kv)
         if start_here and not thread.is_current:
-            return start_in_caller(work(unwrap(self._kv)), lambda rest: self.run(lambda _: rest))
+            begun = work(unwrap(self._kv))
+            if self._has_items:  # Only an event loop can close the generators that read them.
+                return self.run(lambda _: begun)
+            return start_in_caller(begun, lambda rest: self.run(lambda _: rest))
 
         async def begin(kv: KV) -> T:
             _waiting.set((asyncio.current_task(), self))

@@ -5,16 +5,19 @@ their cost grows with the square of their number. Turns avoid these conflicts wi
 guarantee nothing: the checks of the transaction still protect the record.
 """
 
-import asyncio
 from collections.abc import AsyncIterator, Hashable
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from typing import Final
 from weakref import WeakValueDictionary
 
+from kvorum._platform.clocks import monotonic
+from kvorum._platform.process_stamp import PerProcess
+from kvorum._threads.line import Line
+from kvorum._threads.together import stay_alone
 from kvorum.kv import KV
 
-_locks: Final = WeakValueDictionary[Hashable, asyncio.Lock]()
-"""A lock exists while callers use it. Each event loop, and thus each process, has its own locks."""
+_lines: Final = PerProcess(WeakValueDictionary[Hashable, Line])
+"""A line exists while callers use it."""
 
 
 @asynccontextmanager
@@ -28,12 +31,9 @@ async def take_turn(kv: KV, key: str, timeout: float | None) -> AsyncIterator[fl
     otherwise get its turn when it has no time left.
     """
     backend, seconds = kv._backend, kv._seconds(timeout)  # noqa: SLF001 - only patterns need this
-    loop = asyncio.get_running_loop()
-    lock = _locks.setdefault((loop, backend.connection, backend.reference, key), asyncio.Lock())
-    began = loop.time()
-    async with AsyncExitStack() as turn:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(seconds / 2):
-                await turn.enter_async_context(lock)
+    line = _lines.get().setdefault((backend.connection, backend.reference, key), Line())
+    began = monotonic()
+    stay_alone()  # In a batch, the block would keep its turn while later functions wait for it.
+    async with line.turn(seconds / 2):
         # Error messages show the result, so it is rounded.
-        yield seconds - min(round(loop.time() - began, 2), seconds / 2)
+        yield seconds - min(round(monotonic() - began, 2), seconds / 2)

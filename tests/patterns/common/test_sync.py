@@ -88,7 +88,7 @@ def test_functions_in_the_event_loop_cannot_call_the_store(sync_kv: SyncKV) -> N
     for wait in waits:
         waiting = patterns.Collection(sync_kv, "user", type=kvorum.Codec("waiting", wait, wait, ()))
         with pytest.raises(InvalidArgument, match="event loop"):
-            waiting.update("1", {"n": 2})
+            list(waiting.scan())
     assert users.get("1") is not None
     assert sync_kv.get("other") is None
 

@@ -35,9 +35,9 @@ def switches(monkeypatch: pytest.MonkeyPatch) -> list[object]:
     def count(owner: type, name: str) -> None:
         method = getattr(owner, name)
 
-        def counted(self: object, work: object) -> object:
+        def counted(self: object, work: object, **options: object) -> object:
             found.append(work)
-            return method(self, work)
+            return method(self, work, **options)
 
         monkeypatch.setattr(owner, name, counted)
 

@@ -33,7 +33,6 @@ from kvorum.patterns.shared.arguments import (
     check_type,
     check_writes,
 )
-from kvorum.patterns.shared.marks import starts_in_calling_thread
 from kvorum.toolkit import (
     DECLINED,
     Declined,
@@ -42,6 +41,7 @@ from kvorum.toolkit import (
     check_partition_of_writes,
     check_strong_consistency,
     clean_up,
+    enter_event_loop,
     has_hash_tag,
 )
 
@@ -246,7 +246,6 @@ class Cache(Generic[T]):
     @overload
     async def get(self, key: Id, default: D, *, timeout: float | None = None) -> T | D: ...
 
-    @starts_in_calling_thread
     async def get(self, key: Id, default: Any = None, *, timeout: float | None = None) -> Any:
         """Return the value, or the default if there is no fresh value.
 
@@ -277,7 +276,6 @@ class Cache(Generic[T]):
             )
         return self._computations.hit(seen)
 
-    @starts_in_calling_thread
     async def set(
         self,
         key: Id,
@@ -297,7 +295,6 @@ class Cache(Generic[T]):
         """
         return await self._set([(self._plan(key, tags, ttl), value)], timeout)
 
-    @starts_in_calling_thread
     async def get_many(self, keys: Iterable[K], *, timeout: float | None = None) -> dict[K, T]:
         """Return the fresh values by their keys, in the order of `keys`. Misses are left out.
 
@@ -312,7 +309,6 @@ class Cache(Generic[T]):
         values = {key: self._value(found[text], DECLINED) for key, text in wanted}
         return {key: value for key, value in values.items() if value is not DECLINED}
 
-    @starts_in_calling_thread
     async def set_many(
         self,
         values: Mapping[K, T],
@@ -347,7 +343,6 @@ class Cache(Generic[T]):
         self._computations.counts["refused"] += refused
         return not refused
 
-    @starts_in_calling_thread
     async def get_or_compute(
         self,
         key: Id,
@@ -502,7 +497,6 @@ class Cache(Generic[T]):
 
         return decorate
 
-    @starts_in_calling_thread
     async def delete(self, key: Id, *, timeout: float | None = None) -> bool:
         """Delete an entry. Return whether it existed. A running computation will not be stored."""
         return await self._writer.delete(check_key(key), timeout)
@@ -515,7 +509,6 @@ class Cache(Generic[T]):
         """
         await self._writer.clear(timeout)
 
-    @starts_in_calling_thread
     async def invalidate(self, *tags: Id, timeout: float | None = None) -> None:
         """Invalidate all entries with one of these tags. Each tag needs one write."""
         if not tags:
@@ -542,6 +535,7 @@ class Cache(Generic[T]):
 
     async def close(self) -> None:
         """Cancel all computations of this object, also in the background. Can be repeated."""
+        await enter_event_loop()
         await clean_up(self._kv, self._close())
 
     async def _close(self) -> None:

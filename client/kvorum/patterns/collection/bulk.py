@@ -13,7 +13,7 @@ from kvorum import limits
 from kvorum.entry import Page
 from kvorum.errors import Conflict
 from kvorum.patterns.collection.rules import Value
-from kvorum.toolkit import Deadline
+from kvorum.toolkit import Deadline, enter_event_loop
 
 T = TypeVar("T")
 
@@ -69,6 +69,7 @@ async def delete_each(
 
 
 async def _all(calls: Iterable[Awaitable[T]]) -> list[T]:
+    await enter_event_loop()
     results = await asyncio.gather(*calls, return_exceptions=True)
     for result in results:
         if isinstance(result, BaseException):

@@ -4,6 +4,7 @@ A program remembers the version that it has read last (versions.py). Rules of th
 
 - A write has the entries of all binding indexes of a version, and commits only if the catalog still
   has this version. The check is a part of its transaction.
+- Threads share a `Catalog`. A call reads each attribute once, and changes no version or plan.
 - A call is refused only because of a version that it has read itself.
 - A write is refused while a unique index that the program declares is not enforced.
 - Only `reindex` and `drop_index` change what is complete, or which entries a stored record needs.
@@ -76,9 +77,11 @@ class Catalog:
 
     def adopt(self, entry: Entry[bytes] | None) -> Version:
         revision, data = (0, None) if entry is None else (entry.revision, entry.value)
-        if self.version is None or (revision, data) != (self.version.revision, self._data):
-            self.version, self._data = Version.parse(entry), data
-        return self.version
+        version, known = self.version, self._data
+        if version is None or (revision, data) != (version.revision, known):
+            version = Version.parse(entry)
+            self.version, self._data = version, data
+        return version
 
     def forget(self, version: Version) -> None:
         """Read the catalog before the next write, because a check of this version has failed."""
@@ -95,8 +98,9 @@ class Catalog:
             atomic.check_range(self.schema.prefix, unchanged_since=seen_at)
         data = JSON.encode(new.dump())
         result = await atomic.put(self.key, data, type="bytes").commit(timeout=deadline.left())
-        self.version, self._data = replace(new, revision=result.revision).fitted(), data
-        return self.version
+        version = replace(new, revision=result.revision).fitted()
+        self.version, self._data = version, data
+        return version
 
     async def open(self, deadline: Deadline, written: Any = None) -> Version:
         """Read the catalog. Create it with complete indexes if no record lacks its entries."""
@@ -213,11 +217,12 @@ class Catalog:
         self, written: Any, codec: Codec[Any], deadline: Deadline
     ) -> tuple[Version, list[Rule]]:
         """Concurrent calls wait for the plan of the first one, which can need many reads."""
-        if self.planned(self.version, written) is None:
-            async with take_turn(self.kv, f"{self.key}:{id(self)}", deadline.left()):
-                if self.planned(self.version, written) is None:
-                    return await self._plan(self.version, written, codec, deadline)
-        return self._plans[written]
+        if (plan := self._plans.get(written)) and plan[0] is self.version:
+            return plan
+        async with take_turn(self.kv, f"{self.key}:{id(self)}", deadline.left()):
+            if (plan := self._plans.get(written)) and plan[0] is self.version:
+                return plan
+            return await self._plan(self.version, written, codec, deadline)
 
     async def _plan(
         self, version: Version | None, written: Any, codec: Codec[Any], deadline: Deadline
@@ -239,9 +244,12 @@ class Catalog:
                     version, rules = stored, self.rules(stored, written)
                 break
             rules = self.rules(version := await self.read(deadline), written)
-        for at, rule in enumerate(rules):
-            if rule.name in version.binding:
-                rules[at] = await resolved(self.kv, rule, codec, written, deadline)
+        rules = [
+            await resolved(self.kv, rule, codec, written, deadline)
+            if rule.name in version.binding
+            else rule
+            for rule in rules
+        ]
         self._plans[written] = version, rules
         return version, rules
 

@@ -200,8 +200,8 @@ class Collection(Generic[T]):
         with catalog.naming_prefixes("--write"):
             if isinstance(atomic, Transaction):
                 seen = await atomic.get(catalog.key, type="bytes")
-                if catalog.version and catalog.version.revision != (seen.revision if seen else 0):
-                    catalog.forget(catalog.version)
+                if (known := catalog.version) and known.revision != (seen.revision if seen else 0):
+                    catalog.forget(known)
             else:
                 await catalog.open(deadline, record.kind)
         version, computed = await catalog.prepare(record, deadline)
@@ -651,8 +651,8 @@ class Collection(Generic[T]):
             if has_condition := revision is not None or exists is not None:
                 atomic.check(value.key, revision=revision, exists=exists)
             atomic.check(self._catalog.key, revision=version.revision)
-            if not version.revision and self._catalog.obstacle:
-                atomic.check(self._catalog.obstacle, exists=True)
+            if not version.revision and (obstacle := self._catalog.obstacle):
+                atomic.check(obstacle, exists=True)
             atomic.put(
                 value.key,
                 value.data,

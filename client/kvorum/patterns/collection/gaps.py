@@ -28,7 +28,7 @@ from kvorum.patterns.collection.catalog import Catalog
 from kvorum.patterns.collection.rules import Rule, Value
 from kvorum.patterns.collection.values import TYPED, stored_parts
 from kvorum.patterns.collection.versions import WITNESS, Version
-from kvorum.toolkit import Deadline, take_turn
+from kvorum.toolkit import Deadline, enter_event_loop, take_turn
 
 _RECORDS: Final = "records with None in a later field"
 _PAGES_PER_STEP: Final = 4
@@ -141,6 +141,7 @@ class Gaps:
 
     async def _step(self, version: Version) -> None:
         """Check the next records, or wait while another search does. The lease only saves work."""
+        await enter_event_loop()
         kv, key, left, name = self._kv, self._key, self._deadline.left, self._rule.name
         if await kv.exists(lease := f"{key}:lease", timeout=left()):
             return await asyncio.sleep(min(_POLL_SECONDS, left()))

@@ -21,7 +21,7 @@ from kvorum.patterns.collection.gaps import Gaps
 from kvorum.patterns.collection.rules import Rule
 from kvorum.patterns.collection.values import TYPED, encode, parts_of, time_mismatch
 from kvorum.patterns.collection.versions import Version
-from kvorum.toolkit import NO_REVISION, Deadline
+from kvorum.toolkit import NO_REVISION, Deadline, enter_event_loop
 
 Arguments = dict[str, Any]
 
@@ -157,6 +157,7 @@ async def _read_whole(
     An index has no earlier revisions. So the witness is read at the same time, and if that gives
     another revision, it must have no gap both before and after the page.
     """
+    await enter_event_loop()
     looked: Version | None = None
     while True:
         known, gaps, early = catalog.version, None, None
@@ -184,6 +185,7 @@ async def _read(
     catalog: Catalog, select: Callable[[Version], Arguments], deadline: Deadline, options: Arguments
 ) -> tuple[Page[Any], Version]:
     """Read a page, and the version of the catalog at its revision, usually in one round trip."""
+    await enter_event_loop()
     kv, key = catalog.kv, catalog.key
 
     def read_catalog() -> Awaitable[Page[bytes]]:  # unlike an entry, a page has its revision

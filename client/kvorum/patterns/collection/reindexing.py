@@ -47,7 +47,7 @@ from kvorum.patterns.collection.indexes import IndexedValue, Schema
 from kvorum.patterns.collection.redefinition import TWIN, Redefinition, TwinsNeeded, naming_record
 from kvorum.patterns.collection.rules import Value
 from kvorum.patterns.collection.versions import WITNESS, Version
-from kvorum.toolkit import Deadline, check_timeout
+from kvorum.toolkit import Deadline, check_timeout, enter_event_loop
 
 PAGE_RECORDS: Final = 256
 """How many records are checked, and written concurrently if necessary, before progress is
@@ -151,6 +151,7 @@ class Reindexing:
         return {key for rivals in self._rivals.values() for key in rivals}
 
     async def run(self, progress: Progress | None, *, restart: bool) -> Reindexed:
+        await enter_event_loop()
         with suppress(DeadlineExceeded, TimeoutError, Compacted):
             async with asyncio.timeout(check_timeout(self._timeout or DEFAULT_TIMEOUT_SECONDS)):
                 self._total = await self._records.count(self._timeout)
@@ -350,6 +351,7 @@ class Reindexing:
 
 
 async def _all(calls: Iterable[Coroutine[Any, Any, None]]) -> None:
+    await enter_event_loop()
     try:
         async with asyncio.TaskGroup() as group:
             for call in calls:

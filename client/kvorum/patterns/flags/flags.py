@@ -41,6 +41,7 @@ from kvorum.toolkit import (
     check_count,
     check_one_partition,
     check_timeout,
+    enter_event_loop,
     in_calling_thread,
     store_identity,
     take_turn,
@@ -252,6 +253,7 @@ class FeatureFlags:
         seconds. Raises `DeadlineExceeded` after the `timeout`, and `Closed` if the copy is no
         longer updated.
         """
+        await enter_event_loop()
         check_count("a revision", revision)
         local = self._copy
         local.start(self._records, at_once=True)
@@ -406,6 +408,7 @@ class FeatureFlags:
         Raises `UnknownFlag` if the flag does not exist. With `create`, `change` then gets a flag
         that is off for all users and has the revision 0.
         """
+        await enter_event_loop()  # For `_on_write`.
         key = self._records.key(name)
         check_function("the change", change)
         deadline = Deadline.of(self._kv, timeout)
@@ -433,6 +436,7 @@ class FeatureFlags:
         self, name: str, *, revision: int | None = None, timeout: float | None = None
     ) -> bool:
         """Delete a flag. Return whether it existed. `revision` works as in `KV.delete`."""
+        await enter_event_loop()  # For `_on_write`.
         deleting = self._kv.atomic().delete(self._records.key(name))
         if revision is not None:
             deleting.check(self._records.key(name), revision=revision)
@@ -475,6 +479,7 @@ class FeatureFlags:
             await deadline.back_off()
 
     async def _put(self, flag: Flag, revision: int | None, deadline: Deadline) -> int:
+        await enter_event_loop()  # For `_on_write`.
         key, data, left = self._records.key(flag.name), flag.encode(), deadline.left()
         if flag.enabled:
             written = await self._kv.put(key, data, revision=revision, type="bytes", timeout=left)
@@ -488,7 +493,10 @@ class FeatureFlags:
     async def _on_write(
         self, name: str, flag: Flag | None, revision: int, deadline: Deadline
     ) -> int:
-        """Let the next check see the write, and return its revision."""
+        """Let the next check see the write, and return its revision.
+
+        The caller enters the event loop before it writes. Later, `Closed` would hide the write.
+        """
         local = self._copy
         if flag is not None and not local.revision:  # The writer can still change its variants.
             flag = rules.decode(self._records.key(name), name, flag.encode(), revision)

@@ -47,6 +47,7 @@ from kvorum.toolkit import (
     check_strong_consistency,
     check_timeout,
     clean_up,
+    enter_event_loop,
     has_hash_tag,
     partition_count,
     partition_of,
@@ -208,6 +209,7 @@ class NearCache:
                 max_staleness=max_staleness,
                 timeout=deadline.left(),
             )
+        await enter_event_loop()
         updater = self._updater_here()
         self._misses += 1
         if updater is not None and self._allows_copy(revision, consistency, max_staleness):
@@ -360,6 +362,7 @@ class NearCache:
 
     async def close(self) -> None:
         """End the watch, and free the copies. Can be called again."""
+        await enter_event_loop()
         self._is_closed = True
         self._copies.forget_all()
         await clean_up(self._kv, self._end_watches())

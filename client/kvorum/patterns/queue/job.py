@@ -12,6 +12,7 @@ from kvorum.patterns.queue.attempt import Attempt, State
 from kvorum.patterns.queue.results import commit_results
 from kvorum.patterns.queue.taken_job import TakenJob
 from kvorum.patterns.shared.arguments import check_atomic
+from kvorum.toolkit import enter_event_loop
 
 T = TypeVar("T")
 
@@ -69,6 +70,7 @@ class Job(Generic[T]):
         nothing is written, so the results are written exactly once. The default `timeout` is an
         hour, so that an outage or a full store does not cause the work to be repeated.
         """
+        await enter_event_loop()
         with self._attempt.finishing(check_atomic(atomic)):
             return await commit_results(self.id, atomic, timeout)
 

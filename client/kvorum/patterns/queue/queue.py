@@ -62,7 +62,12 @@ from kvorum.patterns.queue.worker.runners import Handler, runner_factory
 from kvorum.patterns.queue.worker.worker import Worker
 from kvorum.patterns.shared.arguments import Id, check_id, check_text, check_type, check_writes
 from kvorum.patterns.shared.stopping import StopFlag, check_stop, stop_or_signals, unless_stopped
-from kvorum.toolkit import Deadline, check_one_partition, check_partition_of_writes
+from kvorum.toolkit import (
+    Deadline,
+    check_one_partition,
+    check_partition_of_writes,
+    enter_event_loop,
+)
 from kvorum.transaction import Transaction
 
 T = TypeVar("T")
@@ -144,6 +149,7 @@ class Queue(Generic[T]):
                 await atomic.commit(timeout=deadline.left())
             except UniqueViolation as error:
                 job = error.owner.removeprefix(self._keys.jobs)
+                await enter_event_loop()
                 if is_caller(job) and await free_key(self._kv, error.owner, deadline):
                     continue
             return job
@@ -307,6 +313,7 @@ class Queue(Generic[T]):
             stop: an event that stops the worker. With it, the worker does not handle signals.
             on_outcome: is called in this process after each attempt, in the event loop or a thread.
         """
+        await enter_event_loop()
         queues = [self, *check_type("also", also, (list, tuple), "a list of queues")]
         for queue in queues:
             check_type("each item of also", queue, Queue, "a Queue")

@@ -48,7 +48,6 @@ from kvorum.patterns.sessions.records import Found, id_in, log_invalid, session_
 from kvorum.patterns.sessions.results import Session, SessionPage
 from kvorum.patterns.sessions.tokens import ID_BYTES, ID_LENGTH, RETIRED_SECONDS, Token
 from kvorum.patterns.shared.arguments import Id, check_id, check_text
-from kvorum.patterns.shared.marks import starts_in_calling_thread
 from kvorum.toolkit import (
     Deadline,
     StrongConsistency,
@@ -120,7 +119,6 @@ class SessionStore:
         """The idle time of new sessions in seconds."""
         return self._idle
 
-    @starts_in_calling_thread
     async def create(
         self,
         user: Id | None = None,
@@ -174,13 +172,11 @@ class SessionStore:
             expires_at=result.at + min(idle, self._lifetime or idle),
         )
 
-    @starts_in_calling_thread
     async def get(self, token: str, *, timeout: float | None = None) -> Session | None:
         """Read a session. None if it does not exist. `InvalidToken` if the text is not a token."""
         found = await self._read(Token.parse(token), timeout, self._consistency)
         return None if found is None or found.is_over else found.session
 
-    @starts_in_calling_thread
     async def refresh(self, token: str, *, timeout: float | None = None) -> Session | None:
         """Read a session, and restart its idle time. Return None if the session does not exist.
 
@@ -340,7 +336,6 @@ class SessionStore:
             await deadline.back_off()
         return None
 
-    @starts_in_calling_thread
     async def destroy(
         self, token: str, *, retire: bool = False, timeout: float | None = None
     ) -> bool:
@@ -361,7 +356,6 @@ class SessionStore:
                 raise
         return await self.destroy(token, timeout=deadline.left())
 
-    @starts_in_calling_thread
     async def is_retired(self, token: str, *, timeout: float | None = None) -> bool:
         """Whether a login, a log-out or a rotation has replaced the token in the last minute.
 

@@ -77,7 +77,8 @@ def batch_get(
     return threads.runner(toolkit.check_sync_store(kv), thread, keys).run(
         lambda store: asynchronous.batch_get(
             store, thread.iterable(keys), type=type, timeout=timeout
-        )
+        ),
+        start_here=True,
     )
 
 
@@ -127,7 +128,8 @@ def batch_put(
             in_flight=in_flight,
             on_progress=thread.function(on_progress),
             timeout=timeout,
-        )
+        ),
+        start_here=True,
     )
 
 
@@ -155,5 +157,6 @@ def batch_delete(
             in_flight=in_flight,
             on_progress=thread.function(on_progress),
             timeout=timeout,
-        )
+        ),
+        start_here=True,
     )

@@ -404,7 +404,7 @@ class Cache(Generic[T]):
         The call deletes 1,000 entries at a time, and `timeout` applies to each round trip. After an
         error, some entries may remain: call it again. The records of the tags stay.
         """
-        self._kv.run(lambda _: self._inner.clear(timeout=timeout))
+        self._kv.run(lambda _: self._inner.clear(timeout=timeout), start_here=True)
 
     def invalidate(self, *tags: Id, timeout: float | None = None) -> None:
         """Invalidate all entries with one of these tags. Each tag needs one write."""
@@ -421,7 +421,7 @@ class Cache(Generic[T]):
 
     def close(self) -> None:
         """Cancel all computations of this object, also in the background. Can be repeated."""
-        self._kv.run(lambda _: self._inner.close())
+        self._kv.run(lambda _: self._inner.close(), start_here=True)
 
     def __enter__(self) -> Self:
         toolkit.enter_block(self._kv, self._inner)

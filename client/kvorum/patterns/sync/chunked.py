@@ -52,14 +52,15 @@ def put(
             chunk_bytes=chunk_bytes,
             within=within,
             timeout=timeout,
-        )
+        ),
+        start_here=True,
     )
 
 
 def get(kv: SyncKV, key: Id, *, timeout: float | None = None) -> bytes | None:
     """Return all data in memory, or None if the key is absent. `read` describes the errors."""
     return toolkit.check_sync_store(kv).run(
-        lambda store: asynchronous.get(store, key, timeout=timeout)
+        lambda store: asynchronous.get(store, key, timeout=timeout), start_here=True
     )
 
 
@@ -80,12 +81,12 @@ def read(kv: SyncKV, key: Id, *, timeout: float | None = None) -> Iterator[bytes
 def head(kv: SyncKV, key: Id, *, timeout: float | None = None) -> Head | None:
     """Return information about the data, or None if the key is absent. One round trip."""
     return toolkit.check_sync_store(kv).run(
-        lambda store: asynchronous.head(store, key, timeout=timeout)
+        lambda store: asynchronous.head(store, key, timeout=timeout), start_here=True
     )
 
 
 def delete(kv: SyncKV, key: Id, *, timeout: float | None = None) -> bool:
     """Delete the data. Return whether it existed. Two round trips."""
     return toolkit.check_sync_store(kv).run(
-        lambda store: asynchronous.delete(store, key, timeout=timeout)
+        lambda store: asynchronous.delete(store, key, timeout=timeout), start_here=True
     )

@@ -110,7 +110,9 @@ class Collection(Generic[T]):
         If the record changes before the commit, the body runs again.
         Write the new value with `put_to`.
         """
-        return self._kv.run(lambda _: self._inner.get_from(toolkit.unwrap(transaction), id))
+        return self._kv.run(
+            lambda _: self._inner.get_from(toolkit.unwrap(transaction), id), start_here=True
+        )
 
     def put_to(
         self,
@@ -136,7 +138,8 @@ class Collection(Generic[T]):
         self._kv.run(
             lambda _: self._inner.put_to(
                 toolkit.unwrap(atomic), id, value, ttl=ttl, keep_ttl=keep_ttl, timeout=timeout
-            )
+            ),
+            start_here=True,
         )
 
     def create(
@@ -147,7 +150,9 @@ class Collection(Generic[T]):
         Raises `Conflict` if the id exists, and `UniqueViolation` if another record has the same
         value of a unique index. `ttl` is in seconds, or a timedelta.
         """
-        return self._kv.run(lambda _: self._inner.create(id, value, ttl=ttl, timeout=timeout))
+        return self._kv.run(
+            lambda _: self._inner.create(id, value, ttl=ttl, timeout=timeout), start_here=True
+        )
 
     def put(
         self,
@@ -173,7 +178,8 @@ class Collection(Generic[T]):
                 revision=revision,
                 exists=exists,
                 timeout=timeout,
-            )
+            ),
+            start_here=True,
         )
 
     def put_many(
@@ -193,7 +199,8 @@ class Collection(Generic[T]):
         """
         thread = threads.calling_thread(self._kv)
         return threads.runner(self._kv, thread, records).run(
-            lambda _: self._inner.put_many(thread.iterable(records), ttl=ttl, timeout=timeout)
+            lambda _: self._inner.put_many(thread.iterable(records), ttl=ttl, timeout=timeout),
+            start_here=True,
         )
 
     def update(
@@ -220,12 +227,15 @@ class Collection(Generic[T]):
         """
         thread = threads.calling_thread(self._kv)
         return threads.runner(self._kv, thread, change).run(
-            lambda _: self._inner.update(id, change, default=default, timeout=timeout)
+            lambda _: self._inner.update(id, change, default=default, timeout=timeout),
+            start_here=True,
         )
 
     def delete(self, id: Id, *, revision: int | None = None, timeout: float | None = None) -> bool:
         """Delete a record. Return whether it existed. `revision` works as in `KV.delete`."""
-        return self._kv.run(lambda _: self._inner.delete(id, revision=revision, timeout=timeout))
+        return self._kv.run(
+            lambda _: self._inner.delete(id, revision=revision, timeout=timeout), start_here=True
+        )
 
     def delete_all(
         self,
@@ -253,12 +263,13 @@ class Collection(Generic[T]):
         return self._kv.run(
             lambda _: self._inner.delete_all(
                 index, value, start=start, end=end, prefix=prefix, timeout=timeout
-            )
+            ),
+            start_here=True,
         )
 
     def get(self, id: Id, *, timeout: float | None = None) -> Entry[T] | None:
         """Read a record. Return None if the id does not exist. In a transaction, use `get_from`."""
-        return self._kv.run(lambda _: self._inner.get(id, timeout=timeout))
+        return self._kv.run(lambda _: self._inner.get(id, timeout=timeout), start_here=True)
 
     def get_many(
         self, ids: Iterable[Id], *, timeout: float | None = None
@@ -270,14 +281,16 @@ class Collection(Generic[T]):
         """
         thread = threads.calling_thread(self._kv)
         return threads.runner(self._kv, thread, ids).run(
-            lambda _: self._inner.get_many(thread.iterable(ids), timeout=timeout)
+            lambda _: self._inner.get_many(thread.iterable(ids), timeout=timeout), start_here=True
         )
 
     def get_by(
         self, index: str, value: IndexValue, *, timeout: float | None = None
     ) -> Entry[T] | None:
         """Read the record with this value of a unique index. Return None if there is none."""
-        return self._kv.run(lambda _: self._inner.get_by(index, value, timeout=timeout))
+        return self._kv.run(
+            lambda _: self._inner.get_by(index, value, timeout=timeout), start_here=True
+        )
 
     def list(
         self,
@@ -296,7 +309,8 @@ class Collection(Generic[T]):
         return self._kv.run(
             lambda _: self._inner.list(
                 limit=limit, cursor=cursor, reverse=reverse, snapshot=snapshot, timeout=timeout
-            )
+            ),
+            start_here=True,
         )
 
     def find(
@@ -340,7 +354,8 @@ class Collection(Generic[T]):
                 cursor=cursor,
                 reverse=reverse,
                 timeout=timeout,
-            )
+            ),
+            start_here=True,
         )
 
     def scan(
@@ -390,7 +405,8 @@ class Collection(Generic[T]):
         return self._kv.run(
             lambda _: self._inner.count(
                 index, value, start=start, end=end, prefix=prefix, timeout=timeout
-            )
+            ),
+            start_here=True,
         )
 
     def reindex(
@@ -425,7 +441,8 @@ class Collection(Generic[T]):
         return thread.run(
             lambda _: self._inner.reindex(
                 progress=thread.function(progress), restart=restart, timeout=timeout
-            )
+            ),
+            start_here=True,
         )
 
     def drop_index(self, index: str, *, timeout: float | None = None) -> bool:
@@ -435,7 +452,9 @@ class Collection(Generic[T]):
         So does each write of a program that still declares it as `Unique`.
         A record loses its entries when a program without the index writes it, or calls `reindex`.
         """
-        return self._kv.run(lambda _: self._inner.drop_index(index, timeout=timeout))
+        return self._kv.run(
+            lambda _: self._inner.drop_index(index, timeout=timeout), start_here=True
+        )
 
     def verify(self) -> Iterator[Difference]:
         """Iterate over the records whose index entries differ from the definition.

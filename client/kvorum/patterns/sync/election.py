@@ -102,7 +102,7 @@ class Election:
         A candidate counts only after it has begun its term, so one that died while it waited is
         never reported.
         """
-        return self._kv.run(lambda _: self._inner.leader(timeout=timeout))
+        return self._kv.run(lambda _: self._inner.leader(timeout=timeout), start_here=True)
 
     def observe(self) -> Iterator[str | None]:
         """Yield the leader, and again whenever it changes. None: there is no leader.

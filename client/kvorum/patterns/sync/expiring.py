@@ -78,7 +78,8 @@ class Expiring(Generic[T]):
         exist, False if it must not. If it is not met, this raises `Conflict`.
         """
         return self._kv.run(
-            lambda _: self._inner.put(key, value, ttl=ttl, exists=exists, timeout=timeout)
+            lambda _: self._inner.put(key, value, ttl=ttl, exists=exists, timeout=timeout),
+            start_here=True,
         )
 
     def get(self, key: Id, *, touch: bool = False, timeout: float | None = None) -> Entry[T] | None:
@@ -87,7 +88,9 @@ class Expiring(Generic[T]):
         `key` can be any text, and is also the key of the returned entry. With `touch`, the same
         round trip sets the remaining time to the common TTL (sliding expiry). This is a write.
         """
-        return self._kv.run(lambda _: self._inner.get(key, touch=touch, timeout=timeout))
+        return self._kv.run(
+            lambda _: self._inner.get(key, touch=touch, timeout=timeout), start_here=True
+        )
 
     def get_and_delete(self, key: Id, *, timeout: float | None = None) -> Entry[T] | None:
         """Delete a value, and return its entry. Return None if the key is absent or has expired.
@@ -95,26 +98,28 @@ class Expiring(Generic[T]):
         At most one caller gets the entry, as a one-time code requires. A value of another type
         raises `DecodeError`, although it was deleted.
         """
-        return self._kv.run(lambda _: self._inner.get_and_delete(key, timeout=timeout))
+        return self._kv.run(
+            lambda _: self._inner.get_and_delete(key, timeout=timeout), start_here=True
+        )
 
     def touch(self, key: Id, ttl: Duration | None = None, *, timeout: float | None = None) -> bool:
         """Set the remaining time of a value. Return whether the value exists.
 
         The value, its revision and its version do not change, and watches do not report it.
         """
-        return self._kv.run(lambda _: self._inner.touch(key, ttl, timeout=timeout))
+        return self._kv.run(lambda _: self._inner.touch(key, ttl, timeout=timeout), start_here=True)
 
     def persist(self, key: Id, *, timeout: float | None = None) -> bool:
         """Let a value never expire. Return whether the value exists."""
-        return self._kv.run(lambda _: self._inner.persist(key, timeout=timeout))
+        return self._kv.run(lambda _: self._inner.persist(key, timeout=timeout), start_here=True)
 
     def ttl(self, key: Id, *, timeout: float | None = None) -> float | None:
         """Return the remaining seconds: None if the value does not expire, 0.0 if it is absent."""
-        return self._kv.run(lambda _: self._inner.ttl(key, timeout=timeout))
+        return self._kv.run(lambda _: self._inner.ttl(key, timeout=timeout), start_here=True)
 
     def delete(self, key: Id, *, timeout: float | None = None) -> bool:
         """Delete a value. Return whether it existed."""
-        return self._kv.run(lambda _: self._inner.delete(key, timeout=timeout))
+        return self._kv.run(lambda _: self._inner.delete(key, timeout=timeout), start_here=True)
 
     def expired(self, *, since: int | None = None) -> Iterator[Change[T]]:
         """Iterate over the values that expire. `previous` of a change is the expired value.

@@ -122,7 +122,7 @@ class FeatureFlags:
         seconds. Raises `DeadlineExceeded` after the `timeout`, and `Closed` if the copy is no
         longer updated.
         """
-        self._kv.run(lambda _: self._inner.wait_for(revision, timeout=timeout))
+        self._kv.run(lambda _: self._inner.wait_for(revision, timeout=timeout), start_here=True)
 
     def set(
         self,
@@ -163,7 +163,8 @@ class FeatureFlags:
                 description=description,
                 revision=revision,
                 timeout=timeout,
-            )
+            ),
+            start_here=True,
         )
 
     def turn_on(self, name: str, *, timeout: float | None = None) -> int:
@@ -171,14 +172,14 @@ class FeatureFlags:
 
         This sets `enabled` and a `percentage` of 100. The other fields are kept.
         """
-        return self._kv.run(lambda _: self._inner.turn_on(name, timeout=timeout))
+        return self._kv.run(lambda _: self._inner.turn_on(name, timeout=timeout), start_here=True)
 
     def turn_off(self, name: str, *, timeout: float | None = None) -> int:
         """Turn a flag off for all users, and create it if necessary. Return the revision.
 
         This changes only `enabled`. `update` with `enabled=True` restores the previous rules.
         """
-        return self._kv.run(lambda _: self._inner.turn_off(name, timeout=timeout))
+        return self._kv.run(lambda _: self._inner.turn_off(name, timeout=timeout), start_here=True)
 
     def update(
         self,
@@ -212,7 +213,8 @@ class FeatureFlags:
                 salt=salt,
                 description=description,
                 timeout=timeout,
-            )
+            ),
+            start_here=True,
         )
 
     def add_users(self, name: str, users: Iterable[UserId], *, timeout: float | None = None) -> int:
@@ -222,7 +224,8 @@ class FeatureFlags:
         """
         thread = threads.calling_thread(self._kv)
         return threads.runner(self._kv, thread, users).run(
-            lambda _: self._inner.add_users(name, thread.iterable(users), timeout=timeout)
+            lambda _: self._inner.add_users(name, thread.iterable(users), timeout=timeout),
+            start_here=True,
         )
 
     def remove_users(
@@ -234,7 +237,8 @@ class FeatureFlags:
         """
         thread = threads.calling_thread(self._kv)
         return threads.runner(self._kv, thread, users).run(
-            lambda _: self._inner.remove_users(name, thread.iterable(users), timeout=timeout)
+            lambda _: self._inner.remove_users(name, thread.iterable(users), timeout=timeout),
+            start_here=True,
         )
 
     def edit(
@@ -256,25 +260,30 @@ class FeatureFlags:
         that is off for all users and has the revision 0.
         """
         thread = threads.calling_thread(self._kv)
-        return thread.run(lambda _: self._inner.edit(name, change, create=create, timeout=timeout))
+        return thread.run(
+            lambda _: self._inner.edit(name, change, create=create, timeout=timeout),
+            start_here=True,
+        )
 
     def delete(
         self, name: str, *, revision: int | None = None, timeout: float | None = None
     ) -> bool:
         """Delete a flag. Return whether it existed. `revision` works as in `KV.delete`."""
-        return self._kv.run(lambda _: self._inner.delete(name, revision=revision, timeout=timeout))
+        return self._kv.run(
+            lambda _: self._inner.delete(name, revision=revision, timeout=timeout), start_here=True
+        )
 
     def get(self, name: str, *, timeout: float | None = None) -> Flag | None:
         """Read a flag from the store. None if it does not exist. `DecodeError` if it is invalid."""
-        return self._kv.run(lambda _: self._inner.get(name, timeout=timeout))
+        return self._kv.run(lambda _: self._inner.get(name, timeout=timeout), start_here=True)
 
     def list(self, *, timeout: float | None = None) -> tuple[Flag, ...]:
         """Read all flags from the store, ordered by name. Invalid ones are logged and left out."""
-        return self._kv.run(lambda _: self._inner.list(timeout=timeout))
+        return self._kv.run(lambda _: self._inner.list(timeout=timeout), start_here=True)
 
     def read_all(self, *, timeout: float | None = None) -> Mapping[str, Flag | DecodeError]:
         """Like `list`, by name. An invalid flag is represented by its `DecodeError`."""
-        return self._kv.run(lambda _: self._inner.read_all(timeout=timeout))
+        return self._kv.run(lambda _: self._inner.read_all(timeout=timeout), start_here=True)
 
     def __enter__(self) -> Self:
         toolkit.enter_block(self._kv, self._inner)

@@ -22,7 +22,7 @@ def read_line(
 ) -> NamedLine | None:
     """Read the callers of a lock, a semaphore or an election. None if it has no callers."""
     return toolkit.check_sync_store(kv).run(
-        lambda store: asynchronous.read_line(store, kind, name, timeout=timeout)
+        lambda store: asynchronous.read_line(store, kind, name, timeout=timeout), start_here=True
     )
 
 
@@ -51,5 +51,6 @@ def list_lines(
     return toolkit.check_sync_store(kv).run(
         lambda store: asynchronous.list_lines(
             store, kind, prefix=prefix, limit=limit, cursor=cursor, timeout=timeout
-        )
+        ),
+        start_here=True,
     )

@@ -80,11 +80,11 @@ class Semaphore:
 
         If the store does not answer within two seconds, the release continues in the background.
         """
-        return self._kv.run(lambda _: self._inner.release(held))
+        return self._kv.run(lambda _: self._inner.release(held), start_here=True)
 
     def line(self, *, timeout: float | None = None) -> Line:
         """Read the current holders and the callers that are waiting."""
-        return self._kv.run(lambda _: self._inner.line(timeout=timeout))
+        return self._kv.run(lambda _: self._inner.line(timeout=timeout), start_here=True)
 
     def __enter__(self) -> Held:
         return toolkit.enter_block(self._kv, self._inner)

@@ -117,7 +117,8 @@ class NearCache:
                 consistency=consistency,
                 max_staleness=max_staleness,
                 timeout=timeout,
-            )
+            ),
+            start_here=True,
         )
 
     def peek(self, key: Key, *, type: ValueType | None = None) -> Entry[Any] | None:
@@ -151,14 +152,17 @@ class NearCache:
                 exists=exists,
                 type=type,
                 timeout=timeout,
-            )
+            ),
+            start_here=True,
         )
 
     def delete(
         self, key: Key, *, revision: int | None = None, timeout: float | None = None
     ) -> bool:
         """Like `KV.delete`. The next `get` sees the write."""
-        return self._kv.run(lambda _: self._inner.delete(key, revision=revision, timeout=timeout))
+        return self._kv.run(
+            lambda _: self._inner.delete(key, revision=revision, timeout=timeout), start_here=True
+        )
 
     def add(
         self,
@@ -183,16 +187,17 @@ class NearCache:
                 ttl=ttl,
                 exists=exists,
                 timeout=timeout,
-            )
+            ),
+            start_here=True,
         )
 
     def touch(self, key: Key, ttl: Duration, *, timeout: float | None = None) -> bool:
         """Like `KV.touch`. The next `get` sees the new TTL."""
-        return self._kv.run(lambda _: self._inner.touch(key, ttl, timeout=timeout))
+        return self._kv.run(lambda _: self._inner.touch(key, ttl, timeout=timeout), start_here=True)
 
     def persist(self, key: Key, *, timeout: float | None = None) -> bool:
         """Like `KV.persist`. The next `get` sees that the key has no TTL."""
-        return self._kv.run(lambda _: self._inner.persist(key, timeout=timeout))
+        return self._kv.run(lambda _: self._inner.persist(key, timeout=timeout), start_here=True)
 
     def forget(self, key: Key) -> None:
         """Let the next `get` of the key read from the store.
@@ -207,7 +212,7 @@ class NearCache:
 
     def close(self) -> None:
         """End the watch, and free the copies. Can be called again."""
-        self._kv.run(lambda _: self._inner.close())
+        self._kv.run(lambda _: self._inner.close(), start_here=True)
 
     def __enter__(self) -> Self:
         """Begin the watch. Without a block, the first miss begins it."""

@@ -142,7 +142,9 @@ class Paginator(Generic[T]):
         `size` is limited to the range from 1 to `max_page_size`. With `count`, `Page.count` is the
         number of all entries. The store reads each of them for this.
         """
-        return self._kv.run(lambda _: self._inner.page(cursor, size, count=count, timeout=timeout))
+        return self._kv.run(
+            lambda _: self._inner.page(cursor, size, count=count, timeout=timeout), start_here=True
+        )
 
     def pages(
         self, cursor: str | None = None, size: int | None = None, *, timeout: float | None = None

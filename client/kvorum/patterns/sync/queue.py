@@ -108,7 +108,9 @@ class Job(Generic[T]):
         nothing is written, so the results are written exactly once. The default `timeout` is an
         hour, so that an outage or a full store does not cause the work to be repeated.
         """
-        return self._kv.run(lambda _: self._inner.finish(toolkit.unwrap(atomic), timeout=timeout))
+        return self._kv.run(
+            lambda _: self._inner.finish(toolkit.unwrap(atomic), timeout=timeout), start_here=True
+        )
 
     def __enter__(self) -> Self:
         toolkit.enter_block(self._kv, self._inner)
@@ -190,7 +192,8 @@ class Queue(Generic[T]):
         return self._kv.run(
             lambda _: self._inner.put(
                 value, delay=delay, at=at, priority=priority, key=key, timeout=timeout
-            )
+            ),
+            start_here=True,
         )
 
     def put_to(
@@ -236,7 +239,8 @@ class Queue(Generic[T]):
         return self._kv.run(
             lambda _: self._inner.schedule(
                 key, value, every=every, cron=cron, timezone=timezone, timeout=timeout
-            )
+            ),
+            start_here=True,
         )
 
     def unschedule(self, key: Id, *, timeout: float | None = None) -> bool:
@@ -244,11 +248,11 @@ class Queue(Generic[T]):
 
         An attempt that is running can still finish. No further attempt begins.
         """
-        return self._kv.run(lambda _: self._inner.unschedule(key, timeout=timeout))
+        return self._kv.run(lambda _: self._inner.unschedule(key, timeout=timeout), start_here=True)
 
     def schedules(self) -> list[JobInfo[T]]:
         """Return the scheduled jobs, sorted by their keys. It reads all jobs that have a key."""
-        return self._kv.run(lambda _: self._inner.schedules())
+        return self._kv.run(lambda _: self._inner.schedules(), start_here=True)
 
     def consume(
         self,
@@ -343,7 +347,8 @@ class Queue(Generic[T]):
                     backoff=backoff,
                     stop=flag,
                     on_outcome=on_outcome,
-                )
+                ),
+                start_here=True,
             )
 
     def delete(self, id: str, *, revision: int | None = None, timeout: float | None = None) -> bool:
@@ -352,7 +357,9 @@ class Queue(Generic[T]):
         If it is running, its worker goes on, and can still finish it. With `revision`, this raises
         `Conflict` if the job has another `JobInfo.revision`, for example after a retry.
         """
-        return self._kv.run(lambda _: self._inner.delete(id, revision=revision, timeout=timeout))
+        return self._kv.run(
+            lambda _: self._inner.delete(id, revision=revision, timeout=timeout), start_here=True
+        )
 
     def cancel(
         self,
@@ -371,7 +378,8 @@ class Queue(Generic[T]):
         have returned. `revision` works as in `delete`.
         """
         return self._kv.run(
-            lambda _: self._inner.cancel(id, key=key, revision=revision, timeout=timeout)
+            lambda _: self._inner.cancel(id, key=key, revision=revision, timeout=timeout),
+            start_here=True,
         )
 
     def dead(self) -> Iterator[DeadJob[T]]:
@@ -384,7 +392,9 @@ class Queue(Generic[T]):
         The job has its `key` again. If another job has this key by now, this raises
         `UniqueViolation`, and the job stays dead. `revision` works as in `delete`.
         """
-        return self._kv.run(lambda _: self._inner.retry(id, revision=revision, timeout=timeout))
+        return self._kv.run(
+            lambda _: self._inner.retry(id, revision=revision, timeout=timeout), start_here=True
+        )
 
     def retry_dead(
         self, *, until: int | None = None, on_progress: Callable[[int], object] | None = None
@@ -398,7 +408,8 @@ class Queue(Generic[T]):
         """
         thread = threads.calling_thread(self._kv)
         return thread.run(
-            lambda _: self._inner.retry_dead(until=until, on_progress=thread.function(on_progress))
+            lambda _: self._inner.retry_dead(until=until, on_progress=thread.function(on_progress)),
+            start_here=True,
         )
 
     def delete_dead(
@@ -407,12 +418,15 @@ class Queue(Generic[T]):
         """Delete all dead jobs, and return their number. Otherwise like `retry_dead`."""
         thread = threads.calling_thread(self._kv)
         return thread.run(
-            lambda _: self._inner.delete_dead(until=until, on_progress=thread.function(on_progress))
+            lambda _: self._inner.delete_dead(
+                until=until, on_progress=thread.function(on_progress)
+            ),
+            start_here=True,
         )
 
     def get(self, id: str, *, timeout: float | None = None) -> JobInfo[T] | None:
         """Return a job in any state, without taking it. None if it is finished or deleted."""
-        return self._kv.run(lambda _: self._inner.get(id, timeout=timeout))
+        return self._kv.run(lambda _: self._inner.get(id, timeout=timeout), start_here=True)
 
     def jobs(
         self, state: JobState, *, limit: int | None = None, cursor: str | EllipsisType | None = ...
@@ -430,7 +444,9 @@ class Queue(Generic[T]):
             LimitExceeded: there is no `limit`, and the jobs are more than 10,000 or above 32 MiB.
             InvalidCursor: the cursor belongs to another state.
         """
-        return self._kv.run(lambda _: self._inner.jobs(state, limit=limit, cursor=cursor))
+        return self._kv.run(
+            lambda _: self._inner.jobs(state, limit=limit, cursor=cursor), start_here=True
+        )
 
     def search_dead(
         self, text: str = "", *, limit: int | None = None, cursor: str | EllipsisType | None = ...
@@ -444,11 +460,13 @@ class Queue(Generic[T]):
         The first page reads the keys of all dead jobs. Use the same `Queue` object for the
         following pages, so that only a few of them read these keys again.
         """
-        return self._kv.run(lambda _: self._inner.search_dead(text, limit=limit, cursor=cursor))
+        return self._kv.run(
+            lambda _: self._inner.search_dead(text, limit=limit, cursor=cursor), start_here=True
+        )
 
     def statistics(self) -> QueueStatistics:
         """Count the jobs. The store looks at the keys of all of them."""
-        return self._kv.run(lambda _: self._inner.statistics())
+        return self._kv.run(lambda _: self._inner.statistics(), start_here=True)
 
     def __repr__(self) -> str:
         return self._inner.__repr__()
@@ -463,4 +481,6 @@ def queue_names(kv: SyncKV, prefix: str = "") -> list[str]:
     Raises:
         PermissionDenied: the user may not read all keys that begin with `queue:PREFIX`.
     """
-    return toolkit.check_sync_store(kv).run(lambda store: asynchronous.queue_names(store, prefix))
+    return toolkit.check_sync_store(kv).run(
+        lambda store: asynchronous.queue_names(store, prefix), start_here=True
+    )

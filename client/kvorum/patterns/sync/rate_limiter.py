@@ -111,7 +111,8 @@ class RateLimiter:
         `timeout` applies to each check, and an error of `check` ends the waiting.
         """
         return self._kv.run(
-            lambda _: self._inner.acquire(identifier, cost, wait=wait, timeout=timeout)
+            lambda _: self._inner.acquire(identifier, cost, wait=wait, timeout=timeout),
+            start_here=True,
         )
 
     @staticmethod
@@ -125,7 +126,8 @@ class RateLimiter:
         namespace, they need the same identifier, or the same hash tag in their names.
         """
         return threads.kv_of(checks).run(
-            lambda _: asynchronous.RateLimiter.check_all(toolkit.unwrap(checks), timeout=timeout)
+            lambda _: asynchronous.RateLimiter.check_all(toolkit.unwrap(checks), timeout=timeout),
+            start_here=True,
         )
 
     def peek(self, identifier: Id, *, timeout: float | None = None) -> RateStanding:

@@ -131,7 +131,8 @@ class SessionStore:
         return threads.runner(self._kv, thread, fields).run(
             lambda _: self._inner.update(
                 token, fields, known, remove=remove, timeout=timeout, **more
-            )
+            ),
+            start_here=True,
         )
 
     def pop(
@@ -141,7 +142,9 @@ class SessionStore:
 
         Returns `default`, after one round trip, if the field or the session does not exist.
         """
-        return self._kv.run(lambda _: self._inner.pop(token, field, default, timeout=timeout))
+        return self._kv.run(
+            lambda _: self._inner.pop(token, field, default, timeout=timeout), start_here=True
+        )
 
     def rotate(self, token: str, *, timeout: float | None = None) -> str | None:
         """Replace the token of a session. Return the new one, or None if the session does not
@@ -150,7 +153,7 @@ class SessionStore:
         The old token becomes invalid at once, and the session is refreshed. Call it when the rights
         of the user change: an older token, which others may know, does not get the new rights.
         """
-        return self._kv.run(lambda _: self._inner.rotate(token, timeout=timeout))
+        return self._kv.run(lambda _: self._inner.rotate(token, timeout=timeout), start_here=True)
 
     def destroy(self, token: str, *, retire: bool = False, timeout: float | None = None) -> bool:
         """End a session. Return whether it existed.
@@ -177,7 +180,9 @@ class SessionStore:
 
         Use it for a page on which users see their sessions. They cannot end those of other users.
         """
-        return self._kv.run(lambda _: self._inner.destroy_one(user, id, timeout=timeout))
+        return self._kv.run(
+            lambda _: self._inner.destroy_one(user, id, timeout=timeout), start_here=True
+        )
 
     def destroy_all(
         self, user: Id, *, keep: str | None = None, timeout: float | None = None
@@ -191,7 +196,9 @@ class SessionStore:
         in the meantime. Sessions that are created during the call may stay. `timeout` applies to
         each round trip.
         """
-        return self._kv.run(lambda _: self._inner.destroy_all(user, keep=keep, timeout=timeout))
+        return self._kv.run(
+            lambda _: self._inner.destroy_all(user, keep=keep, timeout=timeout), start_here=True
+        )
 
     def of_user(
         self,
@@ -208,7 +215,8 @@ class SessionStore:
         is the last one. A session that ends during the call may be missing.
         """
         return self._kv.run(
-            lambda _: self._inner.of_user(user, limit=limit, cursor=cursor, timeout=timeout)
+            lambda _: self._inner.of_user(user, limit=limit, cursor=cursor, timeout=timeout),
+            start_here=True,
         )
 
     def __repr__(self) -> str:
