@@ -1,10 +1,11 @@
 """The prefixes of keys, indexes and rate limits that a role needs to use a pattern.
 
-A pattern that gets a new kind of key needs a change here. tests/patterns/common/test_permissions.py
-uses each pattern with nothing but these prefixes.
+Each prefix also says which of its records only the pattern may write. A pattern that gets a new
+kind of key needs a change here. tests/patterns/common/test_permissions.py uses each pattern with
+nothing but these prefixes.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -24,33 +25,78 @@ def _counter(name: str) -> str:
 
 
 @dataclass(frozen=True, slots=True)
+class Parts:
+    """The records below a prefix that change together with others. Only the pattern may write them.
+
+    The rules are strict, because programs can have keys such as `lock:door:1`. A key that only
+    resembles those of a pattern remains an ordinary key.
+    """
+
+    rest: str = ""
+    """A regular expression for the rest of the key."""
+    expire: bool = False
+    """Whether each of them has a TTL."""
+    may_be_deleted: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class _Kind:
-    prefixes: tuple[str, ...]
-    """`{}` stands for the name."""
+    prefixes: Mapping[str, Parts | None]
+    """`{}` stands for the name. None: the prefix has only indexes, rate limits, or records that are
+    complete by themselves."""
     in_key: Callable[[str], str] = _checked
     """How the pattern writes its name into a key."""
     default_name: str = ""
 
 
+_ID: Final = "[0-9a-f]{16}"
+_PLACE: Final = "(?:place|hold):(?:ready|later|running)(?::[^:]+){3}"
+_SESSION_ID: Final = "[A-Za-z0-9_-]{16}"
+_HASH: Final = "[0-9a-f]{64}"
+_SESSION: Final = Parts(
+    f"{_SESSION_ID}:(?:data|end|refreshed|tokens|life:{_HASH})|retired:(?:{_SESSION_ID}|{_HASH})",
+    expire=True,
+    may_be_deleted=True,  # This can only end a session.
+)
+
 _KINDS: Final = {
-    "cache": _Kind(("cache:{}:",)),
-    "chunked": _Kind(("chunked:{}", "chunked-write:{}", "chunk:{}:"), keys.escape),
-    "collection": _Kind(("{}:", "collection:{}")),
-    "counter": _Kind(("counter:{}",), _counter),
-    "django_tasks": _Kind(("queue:{}.", "queue.{}.", "{}:"), default_name="tasks"),
-    "election": _Kind(("election:{}:",), keys.escape),
-    "expiring": _Kind(("expiring:{}:",)),
-    "flags": _Kind(("{}:",), default_name="flag"),
-    "lock": _Kind(("lock:{}:",), keys.escape),
-    "queue": _Kind(("queue:{}:", "queue.{}")),
-    "rate_limiter": _Kind(("rate_limit:{}:",)),
-    "semaphore": _Kind(("semaphore:{}:",), keys.escape),
-    "sessions": _Kind(("{}:", "{}.user"), default_name="session"),
-    "sharded_counter": _Kind(("sharded_counter:{}:",)),
+    # Without its record, a tag has its first generation again, which revives invalidated entries.
+    "cache": _Kind({"cache:{}:": Parts("t:[^:]+")}),
+    "chunked": _Kind(
+        {
+            "chunked:{}": Parts(),
+            "chunked-write:{}": Parts(),
+            "chunk:{}:": Parts("[a-s][0-9]+:[a-s][0-9]+"),
+        },
+        keys.escape,
+    ),
+    "collection": _Kind({"{}:": None, "collection:{}": Parts("|:progress|:conflict:.+")}),
+    "counter": _Kind({"counter:{}": None}, _counter),
+    # Its queues have the parts of "queue".
+    "django_tasks": _Kind(dict.fromkeys(("queue:{}.", "queue.{}.", "{}:")), default_name="tasks"),
+    "election": _Kind({"election:{}:": Parts("[^:]+", expire=True)}, keys.escape),
+    "expiring": _Kind({"expiring:{}:": None}),
+    "flags": _Kind({"{}:": None}, default_name="flag"),
+    "lock": _Kind({"lock:{}:": Parts(_ID, expire=True)}, keys.escape),
+    "queue": _Kind(
+        {"queue:{}:": Parts(f"(?:job|dead|next|{_PLACE}):(?P<job>{_ID})"), "queue.{}": None}
+    ),
+    "rate_limiter": _Kind({"rate_limit:{}:": None}),
+    "semaphore": _Kind({"semaphore:{}:": Parts(f"{_ID}:[0-9]+", expire=True)}, keys.escape),
+    "sessions": _Kind({"{}:": _SESSION, "{}.user": None}, default_name="session"),
+    "sharded_counter": _Kind({"sharded_counter:{}:": None}),
 }
 
 KINDS: Final = tuple(_KINDS)
 """The kinds of patterns that `prefixes` accepts."""
+
+PARTS: Final = tuple(
+    (name, prefix, parts)
+    for name, kind in _KINDS.items()
+    for prefix, parts in kind.prefixes.items()
+    if parts is not None
+)
+"""The kind, the prefix and the parts of each pattern that has some. The console protects them."""
 
 
 def prefixes(pattern: str) -> list[str]:

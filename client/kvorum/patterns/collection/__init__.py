@@ -36,6 +36,7 @@ These modules do not use the store:
     indexes.py      `Index`, and the names of keys and entries
     names.py        the names that other patterns have as their key prefixes
     values.py       the types and the encoding of index values
+    stored_index.py `StoredIndex`, for programs that search and show these values
     declarations.py derives a definition from an `Index` and a model
     model_fields.py what a model declares about one field
     definitions.py, versions.py     the stored form of an index, and of the catalog
@@ -49,6 +50,15 @@ These modules do not use the store:
 
 from kvorum.limits import DEFAULT_PAGE_RECORDS
 from kvorum.patterns.collection.collection import Bound, Collection
+from kvorum.patterns.collection.stored_index import StoredIndex
 from kvorum.patterns.collection.writer import Catalogs, Demand, IndexedField
 
-__all__ = ["DEFAULT_PAGE_RECORDS", "Bound", "Catalogs", "Collection", "Demand", "IndexedField"]
+__all__ = [
+    "DEFAULT_PAGE_RECORDS",
+    "Bound",
+    "Catalogs",
+    "Collection",
+    "Demand",
+    "IndexedField",
+    "StoredIndex",
+]

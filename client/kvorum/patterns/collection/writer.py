@@ -14,6 +14,7 @@ from kvorum.kv import KV
 from kvorum.patterns.collection.catalog import Catalog, catalog_named
 from kvorum.patterns.collection.indexes import CATALOG, Schema
 from kvorum.patterns.collection.rules import Value
+from kvorum.patterns.collection.stored_index import StoredIndex
 from kvorum.patterns.collection.versions import Version
 from kvorum.toolkit import Deadline, check_store
 
@@ -116,6 +117,17 @@ class Catalogs:
             )
             for index, one in catalog.version.binding.items()
             for at, (path, kind) in enumerate(zip(one.paths, one.types, strict=False))
+        )
+
+    async def indexes(self, key: Key, *, timeout: float | None = None) -> tuple[StoredIndex, ...]:
+        """Return the indexes of the collection with this key, or with a prefix like "user:"."""
+        name, separator, _ = decode_key(encode_key(key)).partition(keys.SEPARATOR)
+        catalog = await self._catalog_of(f"{name}{separator}id", Deadline.of(self._kv, timeout))
+        if catalog is None or catalog.version is None:
+            return ()
+        return tuple(
+            StoredIndex(catalog.schema.stored_name(index), definition)
+            for index, definition in catalog.version.binding.items()
         )
 
     def forget(self, catalog: str) -> None:
