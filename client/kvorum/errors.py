@@ -534,7 +534,7 @@ class AccessChangeRefused(KvorumError):
 
 
 class FeatureUnavailable(KvorumError):
-    """The feature level of the cluster does not allow the call, or a node is too old for it.
+    """The feature level of the cluster does not allow the call, or a node is too old.
 
     The message names the members that need an update. Metadata: `level`, the required level.
     """

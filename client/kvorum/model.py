@@ -53,8 +53,8 @@ class Sum(int):
     """The amount that was added. It is smaller than requested if `saturate` stopped at a bound."""
 
     has_ttl: bool
-    """Confirms to a call with a `ttl` that the record has a TTL, or was absent. False can also mean
-    that this is unknown: after a retry, and with nodes before 0.7.0."""
+    """Confirms to a call with a `ttl` that the record has a TTL, or was absent. After a retry,
+    False can also mean that this is unknown."""
 
     def __new__(cls, value: int, applied: int, *, has_ttl: bool = False) -> Self:
         self = super().__new__(cls, value)

@@ -168,9 +168,6 @@ class Watch(Generic[T]):
         The default is the newest revision of the store. `revisions(progress=True)` then returns
         `Changes` with this revision or a later one, without waiting for `progress_interval`.
         Another task may be waiting for changes meanwhile.
-
-        Raises:
-            FeatureUnavailable: the node of the watch has an older version.
         """
         if revision is not None and not (type(revision) is int and 0 <= revision <= MAX_INTEGER):
             raise InvalidArgument(f"a revision must be an int from 0, not {revision!r}")

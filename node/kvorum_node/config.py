@@ -19,6 +19,7 @@ from kvorum import limits
 from kvorum._shared.exposure import is_loopback
 from kvorum.security.tls import TLS
 from kvorum.units import parse_duration, parse_size
+from kvorum_node.machine import levels
 from kvorum_node.namespaces.nodes import REBUILD_AFTER_SECONDS
 from kvorum_node.peers.security import PeerSecurity
 from kvorum_node.raft.types import NodeId
@@ -307,6 +308,13 @@ class NodeConfig(BaseModel):
         if name:
             parse_name(name)
         return name
+
+    @field_validator("max_feature_level")
+    @classmethod
+    def _is_supported(cls, level: int) -> int:
+        if 0 < level < levels.OLDEST:
+            raise ValueError(f"this version needs at least {levels.OLDEST}: remove the setting")
+        return level
 
     @field_validator("host", "zone")
     @classmethod

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 import kvorum
-from kvorum import KV, Closed, FeatureUnavailable
+from kvorum import KV, Closed
 from kvorumpb.v1.watch_pb2 import BeginWatch, WatchBegun, WatchUpdate
 from tests.support.client.fake_server import target_of
 from tests.support.client.fake_watches import WatchingNode, progress
@@ -52,11 +52,3 @@ async def test_a_request_is_repeated_on_the_next_stream_until_it_is_answered() -
             await eventually(lambda: n1.asked == [5, 5])
             n1.tell(progress(5))
             assert (await anext(watch.revisions(progress=True))).revision == 5
-
-
-async def test_an_older_node_gets_no_request() -> None:
-    async with WatchingNode("n1") as n1:
-        n1.follow(n1, term=1)
-        async with kvorum.open(target_of(n1)) as kv, kv.watch(since=3) as watch:
-            with pytest.raises(FeatureUnavailable, match="update the nodes"):
-                await watch.request_progress(5)

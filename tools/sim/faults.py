@@ -11,7 +11,6 @@ from random import Random
 from typing import Final, Protocol
 
 from kvorum_node.group.group import Group
-from kvorum_node.machine import levels
 from kvorum_node.raft.types import NodeId, ProposalRefused
 from tools.sim.actors.operators import Operators
 from tools.sim.groups import Groups
@@ -263,11 +262,8 @@ class Faults:
             host = random.choice(leaders)
             assert host.process is not None
             group = random.choice(led_by(host))
-            too_old = {
-                other.node
-                for other in self._hosts()
-                if (other.version.supported or levels.ACCESS) < group.feature_level
-            }
+            level = group.feature_level
+            too_old = {other.node for other in self._hosts() if other.version.supported < level}
             raft = group.raft
             raft.snapshots_to.extend(sorted(raft.configuration.members - {raft.node} - too_old))
             host.process.node.driver.wake()

@@ -68,7 +68,6 @@ KNOWN_SEEDS: Final = {
     "lead-by-the-wall-clock": 7,
     "lead-with-a-hanging-disk": 9,
     "learners-count": 9,
-    "lease-below-the-level": 10,
     "leave-at-once": 0,
     "leave-at-the-beginning": 14,
     "leave-before-the-new-one-votes": 14,

@@ -19,6 +19,7 @@ from kvorum import limits
 from kvorum.errors import RemovedFromCluster
 from kvorum_node import pacing
 from kvorum_node.group.snapshots import transfer
+from kvorum_node.machine import levels
 from kvorum_node.namespaces.nodes import PlacementSettings
 from kvorum_node.raft.configuration import Configuration
 from kvorum_node.raft.types import DEFAULT_GROUP, NodeId, Settings
@@ -26,7 +27,7 @@ from kvorum_node.storage import layout
 from tools.sim.actors.calls import APART_BYTES
 from tools.sim.actors.operators import Operators
 from tools.sim.actors.programs import adapted_patterns
-from tools.sim.actors.versions import Versions
+from tools.sim.actors.versions import NEXT_LEVEL, Versions
 from tools.sim.faults import Faults
 from tools.sim.groups import Groups
 from tools.sim.healing import Healing
@@ -167,6 +168,7 @@ class Simulation:
         """Run both phases. Raises Violation."""
         with (
             small_limits(self.plan.seed),
+            mock.patch.object(levels, "SUPPORTED", NEXT_LEVEL),
             adapted_patterns(self.plan.random("names")),
             adapted_client(self.plan.random("client")),
         ):

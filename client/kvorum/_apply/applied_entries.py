@@ -2,7 +2,7 @@
 
 The record is a role without users. As part of the access rules, it survives the caller, changes
 atomically with the tokens, can be written when a quota is full, and only administrators can change
-it. It has the mark of the owner, so version 0.5, which would leave it outdated, deletes it.
+it. It has the mark of the owner.
 
 Each other prefix of the role has one of these forms:
 

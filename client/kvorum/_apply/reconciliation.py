@@ -217,7 +217,7 @@ class _Attempt:
                 raise _RulesChanged from None
             if not is_divisible:
                 raise
-            # The leader is older than version 0.7, or refuses a step, which must not stop the rest.
+            # The leader refuses a step, which must not stop the rest.
             # The record never has a token that was not added, because it would count as revoked.
             self._record = recorded
             await self._send_each([*self._replace_record(record(old)), *steps])

@@ -19,8 +19,8 @@ class Leases:
     When a lease expires or is revoked, all keys that are attached to it are deleted at one
     revision. Nothing here renews a lease automatically: `KV.lease` does.
 
-    All methods raise `FeatureUnavailable` or `InvalidArgument` if the nodes need an update first,
-    and `CrossPartition` in a partitioned namespace: use the leases of `KV.partition` there.
+    All methods raise `CrossPartition` in a partitioned namespace: use the leases of `KV.partition`
+    there.
     """
 
     def __init__(

@@ -281,7 +281,7 @@ def read_rate_limit(result: pb.RateLimitResult) -> RateLimitResult:
                 remaining=state.remaining,
                 retry_after=to_seconds(state.retry_after_ms),
                 reset_after=to_seconds(state.reset_after_ms),
-                # Missing in answers from nodes of version 0.1 and in answers to retried writes.
+                # Missing in answers to retried writes.
                 more_after=to_seconds(
                     state.more_after_ms or state.retry_after_ms or state.reset_after_ms
                 ),

@@ -495,9 +495,6 @@ class Reader:
 
         Watches do not report these changes. `since` is the `position` of the previous result. Nodes
         remember only the last few thousand touches, and only until they restart.
-
-        Raises:
-            InvalidArgument: the node has an older version, which does not support this call.
         """
         call = Call()
         request = call.list

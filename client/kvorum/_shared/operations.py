@@ -1,6 +1,6 @@
 """Kinds of operations, by the names of their fields in `Operation`. For clients and nodes."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Final, Literal
 
 from kvorumpb.v1.command_pb2 import KeyRange, Operation, RateLimit, Transaction
@@ -9,48 +9,30 @@ from kvorumpb.v1.kv_pb2 import Call
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    level: int
-    """The feature level that has added the operation."""
     access: Literal["read", "write"]
     scope: Literal["key", "range", "limits", "any key", "all keys"]
     """For which keys a user needs the access. The first three name a field of the operation."""
     takes_space: bool = False
     """Whether it is refused while a disk or a quota is full."""
-    later_fields: dict[str, int] = field(default_factory=dict)
-    """The fields that were added later than the operation, with their feature levels."""
 
 
 KINDS: Final = {
-    "get": Kind(1, "read", "key"),
-    "put": Kind(
-        1,
-        "write",
-        "key",
-        takes_space=True,
-        later_fields={"lease": 6, "keep_value": 6, "keep_lease": 6},
-    ),
-    "delete": Kind(1, "write", "key"),
-    "add": Kind(1, "write", "key", takes_space=True),
-    "list": Kind(1, "read", "range", later_fields={"count": 6, "revision": 6}),
-    "delete_range": Kind(1, "write", "range", later_fields={"return_previous": 6}),
-    "touch": Kind(1, "write", "key", takes_space=True),
-    "rate_limit": Kind(1, "write", "limits", takes_space=True),
-    "grant_lease": Kind(6, "write", "any key", takes_space=True),
-    "renew_lease": Kind(6, "write", "any key"),
-    "revoke_lease": Kind(6, "write", "any key"),
-    "get_lease": Kind(6, "read", "any key"),
-    "list_leases": Kind(6, "read", "all keys"),
-    "compact": Kind(6, "write", "all keys"),
-    "first_revision": Kind(6, "write", "any key"),
+    "get": Kind("read", "key"),
+    "put": Kind("write", "key", takes_space=True),
+    "delete": Kind("write", "key"),
+    "add": Kind("write", "key", takes_space=True),
+    "list": Kind("read", "range"),
+    "delete_range": Kind("write", "range"),
+    "touch": Kind("write", "key", takes_space=True),
+    "rate_limit": Kind("write", "limits", takes_space=True),
+    "grant_lease": Kind("write", "any key", takes_space=True),
+    "renew_lease": Kind("write", "any key"),
+    "revoke_lease": Kind("write", "any key"),
+    "get_lease": Kind("read", "any key"),
+    "list_leases": Kind("read", "all keys"),
+    "compact": Kind("write", "all keys"),
+    "first_revision": Kind("write", "any key"),
 }
-
-LATER_CHECK_FIELDS: Final = {
-    "created_revision": 6,
-    "lease": 6,
-    "comparison": 6,
-    "empty_as_absent": 6,
-}
-"""Like `Kind.later_fields`, for `Check`."""
 
 READING: Final = frozenset(name for name, kind in KINDS.items() if kind.access == "read")
 ON_LEASES: Final = frozenset(
@@ -105,25 +87,6 @@ def _returns_little(operation: Operation) -> bool:
     if name in ("put", "delete"):
         return not getattr(operation, name).return_previous
     return name in ("add", "touch", "rate_limit")
-
-
-def level_of(transaction: Transaction) -> int:
-    """The lowest feature level that has all fields of the transaction."""
-    level = 1
-    for check in transaction.checks[:]:
-        condition = check.WhichOneof("condition")  # It is also set if its value is 0.
-        for later, added in LATER_CHECK_FIELDS.items():
-            if later == condition or getattr(check, later):
-                level = max(level, added)
-    for operation in transaction.operations[:] + transaction.otherwise[:]:
-        if (name := operation.WhichOneof("operation")) is None:
-            continue  # Validation refuses it.
-        kind, asked = KINDS[name], getattr(operation, name)
-        level = max(level, kind.level)
-        for later, added in kind.later_fields.items():
-            if getattr(asked, later):
-                level = max(level, added)
-    return level
 
 
 def is_limiter_key(key: bytes) -> bool:

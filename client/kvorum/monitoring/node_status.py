@@ -84,12 +84,11 @@ def security_warnings(
 
 
 def feature_level(status: "cluster_pb2.GetStatusResponse | None") -> dict[str, Any]:
-    """Return the feature level, with the names in the protocol. Old nodes report none."""
-    known = status if status and status.feature_level else None
+    """Return the feature level, with the names in the protocol."""
     return {
-        "feature_level": known and known.feature_level,
-        "supported_feature_level": known and known.supported_feature_level,
-        "feature_level_obstacles": known and list(known.feature_level_obstacles),
+        "feature_level": status and status.feature_level,
+        "supported_feature_level": status and status.supported_feature_level,
+        "feature_level_obstacles": status and list(status.feature_level_obstacles),
     }
 
 

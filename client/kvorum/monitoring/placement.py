@@ -3,7 +3,7 @@
 from collections import defaultdict
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from kvorum._shared.namespaces import DEFAULT, partition_of
 from kvorum.errors import CrossPartition, KvorumError, NamespaceNotFound, PermissionDenied
@@ -11,9 +11,6 @@ from kvorum.errors import CrossPartition, KvorumError, NamespaceNotFound, Permis
 if TYPE_CHECKING:
     from kvorum.admin import ClusterAdmin, Survey
     from kvorum.namespaces import GroupInfo, NamespaceInfo, Overview
-
-_FEATURE_LEVEL: Final = 5
-"""Nodes of a cluster with a lower level may not know the call for the namespaces."""
 
 
 class Health(IntEnum):
@@ -64,23 +61,18 @@ async def look(admin: "ClusterAdmin", namespace: str, *, timeout: float) -> Clus
         found = await overview(admin, survey)
     except KvorumError as error:
         return ClusterState(survey, group, problem=error)
-    if group and found is None and survey.answers:  # older nodes ignore the name
-        raise NamespaceNotFound(
-            f"there is no namespace {namespace!r}: the cluster has only 'default'",
-            namespace=namespace,
-        )
     has_others = found is not None and any(one.name != DEFAULT for one in found.namespaces)
     return ClusterState(survey, group, found if has_others else None)
 
 
 async def overview(admin: "ClusterAdmin", survey: "Survey") -> "Overview | None":
-    """Ask the best node of a survey. None if there is none, or the feature level is too low."""
+    """Ask the best node of a survey. None if there is none."""
     for address, outcome in survey.outcomes.items():
         if isinstance(outcome, KvorumError):
             # The user may have permissions in other namespaces.
             if outcome is survey.refusal and isinstance(outcome, PermissionDenied):
                 return await admin.overview(address)
-        elif outcome is survey.best and outcome.feature_level >= _FEATURE_LEVEL:
+        elif outcome is survey.best:
             return await admin.overview(address)
     return None
 

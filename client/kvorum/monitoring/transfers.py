@@ -1,4 +1,4 @@
-"""The replicas that are catching up, in the status of their leaders. Old nodes report none."""
+"""The replicas that are catching up, in the status of their leaders."""
 
 import math
 from collections.abc import Collection, Iterable

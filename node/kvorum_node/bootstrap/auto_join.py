@@ -42,6 +42,7 @@ from kvorum_node.bootstrap.resolving import resolve
 from kvorum_node.config import NodeConfig, parse_name
 from kvorum_node.machine import levels
 from kvorum_node.peers.client import PeerClient
+from kvorum_node.peers.versions import why_too_old
 from kvorum_node.storage.data_directory import Identity, check_usable, stored_identity
 from kvorum_node.storage.directory_lock import is_open
 from kvorumpb.v1 import cluster_pb2
@@ -119,8 +120,8 @@ def decide(found: Identity | None, survey: Survey, address: str) -> Decision:
     view = survey.led_view
     if view is None:
         return Wait(f"no node leads: {_listing(survey)}. Is a majority of the voters running?")
-    if view.feature_level > levels.SUPPORTED:
-        return Wait(too_old_for(view))
+    if why := why_incompatible(view):
+        return Wait(why)
     if view.members_changing:
         return Wait("another membership change is in progress")
     member = next((member for member in view.members if member.address == address), None)
@@ -139,8 +140,10 @@ def decide(found: Identity | None, survey: Survey, address: str) -> Decision:
     return Replace(member.name)
 
 
-def too_old_for(view: Status) -> str:
-    """Why this node cannot join a cluster with a higher feature level."""
+def why_incompatible(view: Status) -> str | None:
+    """Why this version cannot join the cluster of a leader. None if it can."""
+    if view.feature_level <= levels.SUPPORTED:
+        return why_too_old(view.name, view.version)
     return (
         f"the cluster has feature level {view.feature_level}, and this node supports up to"
         f" {levels.SUPPORTED}: update it to version {view.version}"

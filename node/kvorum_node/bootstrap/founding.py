@@ -10,7 +10,7 @@ These rules prevent a second cluster:
 2. All expected nodes must confirm: those in `bootstrap_nodes`, those behind `join`, and the members
    of each cluster that this process has seen. A majority would not be enough, because the missing
    node could have the last copy of the data.
-3. Silence and errors confirm nothing. Nodes with data and older versions lack the call.
+3. Silence and errors confirm nothing. Nodes with data lack the call.
 4. A confirmation contains the address of its node, because an outdated DNS answer can lead to
    another node. The founder also calls itself, so that only one of two processes with its address
    continues.

@@ -24,7 +24,6 @@ from kvorum.errors import KvorumError, NoLeader
 from kvorum_node.bootstrap import auto_join
 from kvorum_node.bootstrap.founding import Founding
 from kvorum_node.config import NodeConfig
-from kvorum_node.machine import levels
 from kvorum_node.peers.client import PeerClient
 from kvorum_node.storage.data_directory import Identity, stored_identity
 from kvorumpb.v1 import cluster_pb2
@@ -68,8 +67,8 @@ async def first_identity(config: NodeConfig) -> Identity:
     """Return the identity for the new data directory of a node with a configured name.
 
     Raises:
-        CannotJoin: the node is no member, is too old, has run before, or lacks the setting
-            `cluster` or `join`.
+        CannotJoin: the node is no member, has an incompatible version, has run before, or lacks
+            the setting `cluster` or `join`.
         NoNodeReachable: none of the nodes at `join` answers.
         NoLeader: the cluster has no leader. Without a majority, nobody knows the members for sure.
         InvalidTarget: the nodes at `join` belong to different clusters.
@@ -91,8 +90,8 @@ async def _ask(config: NodeConfig) -> str:
     logger.info("%s asks %s for its cluster", config.name, ", ".join(config.join))
     async with PeerClient(config.join, security=config.peer_security) as peers:
         view = await _led_view(peers)
-    if view.feature_level > levels.SUPPORTED:
-        raise CannotJoin(auto_join.too_old_for(view))
+    if why := auto_join.why_incompatible(view):
+        raise CannotJoin(why)
     _refuse_unless_new_member(config, view)
     return view.cluster_id
 

@@ -41,7 +41,7 @@ from kvorum_node.bootstrap.survivors import Replicas, best_replicas, copy_replic
 from kvorum_node.group.snapshots.reconciliation import reconcile
 from kvorum_node.group.snapshots.revisions import skip_used_revisions
 from kvorum_node.machine import Machine
-from kvorum_node.machine.commands import CATALOGUE_FORMAT
+from kvorum_node.machine.commands import FORMAT
 from kvorum_node.namespaces.recovery import name_heir
 from kvorum_node.namespaces.view import View
 from kvorum_node.raft.configuration import Configuration
@@ -236,7 +236,7 @@ def _lead_alone(
         command = SetCatalogue(
             previous_version=before.version, catalogue=namespace_map.SerializeToString()
         )
-        commands = CommandBatch(format=CATALOGUE_FORMAT, commands=[Command(set_catalogue=command)])
+        commands = CommandBatch(format=FORMAT, commands=[Command(set_catalogue=command)])
         commit = Index(survivor.last.index + 2)
         entries.append(Entry(commit, term, EntryKind.COMMANDS, commands.SerializeToString()))
     batch = Batch()

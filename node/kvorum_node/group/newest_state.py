@@ -47,21 +47,7 @@ async def wait_for_newest_state(group: Group) -> None:
         with suppress(Unavailable, DeadlineExceeded):
             await group.read_on_any_node(deadline=began + CATCH_UP_SECONDS, once=True)
             return
-        try:
-            _require_fresh_from_old_leader(group, now() - began)
-        except TooStale:
-            if now() - began > CATCH_UP_SECONDS:
-                raise
-            await asyncio.sleep(_LOOK_SECONDS)
-        else:
-            return
-
-
-def _require_fresh_from_old_leader(group: Group, seconds: float) -> None:
-    """Judge the state by heartbeats, for a leader that cannot be asked for a read index.
-
-    This is only a fallback, because a leader that has been replaced also sends heartbeats.
-    """
-    group.require_fresh(max(1, int(seconds * 1000)))
-    if group.raft.can_ask_leader:
-        raise TooStale(f"no majority has confirmed the leader of {node_name(group.raft.node)}")
+        if now() - began > CATCH_UP_SECONDS:
+            name = node_name(group.raft.node)
+            raise TooStale(f"no majority has confirmed the leader of {name}, or {name} lags")
+        await asyncio.sleep(_LOOK_SECONDS)

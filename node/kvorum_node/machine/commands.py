@@ -20,25 +20,10 @@ from kvorum_node.raft.types import Entry
 from kvorum_node.unknown_fields import has_unknown_fields, is_all_known
 from kvorumpb.v1.command_pb2 import CommandBatch
 
-FORMAT: Final = 2
-"""CommandBatch.format of most entries. Nodes of version 0.1 can read it."""
+FORMAT: Final = 7
+"""CommandBatch.format of new entries. Each format adds commands to the lower ones."""
 
-ACCESS_FORMAT: Final = 3
-"""CommandBatch.format of entries with a SetAccess command."""
-
-LEVEL_FORMAT: Final = 4
-"""CommandBatch.format of entries with a SetFeatureLevel command."""
-
-CATALOGUE_FORMAT: Final = 5
-"""CommandBatch.format of entries with a SetCatalogue command."""
-
-KEY_LEASES_FORMAT: Final = 6
-"""CommandBatch.format of entries with a transaction that needs feature level 6."""
-
-SHORT_SEARCHES_FORMAT: Final = 7
-"""CommandBatch.format of entries with Command.short_searches."""
-
-UNDERSTOOD: Final = range(1, SHORT_SEARCHES_FORMAT + 1)
+UNDERSTOOD: Final = range(1, FORMAT + 1)
 """The formats that this version can read."""
 
 

@@ -23,7 +23,7 @@ class Room(NamedTuple):
     """What is known about the space of a node."""
 
     spare_bytes: int | None = None
-    """How much the store may grow. None if the node has no limit, or is too old to report it."""
+    """How much the store may grow. None if the node has no limit."""
     measured: Container[int] = ()
     """The groups whose data is included in the measurement."""
     alarm: str = ""

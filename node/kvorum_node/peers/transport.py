@@ -35,6 +35,7 @@ from kvorum._shared.network.channels import (
 )
 from kvorum._shared.network.stream_errors import WRITE_ERRORS, original_error
 from kvorum._shared.status import from_rpc_error
+from kvorum._shared.version import installed_version
 from kvorum.errors import DataDirectoryLost, KvorumError, RemovedFromCluster
 from kvorum_node.background import cancel_tasks
 from kvorum_node.group.feature_level import Report
@@ -120,7 +121,7 @@ class Transport:
         port: int = 0,
         stats: Stats | None = None,
         security: PeerSecurity | None = None,
-        report: Report = Report(),  # noqa: B008 - it is immutable
+        report: Report = Report.of_this_version(),  # noqa: B008 - it is immutable
     ) -> None:
         """Create a transport without peers.
 
@@ -252,7 +253,7 @@ class Transport:
 
         A probe is a hello without a directory, which a member refuses before it has any effect.
         Returns None if the member does not answer. Otherwise, returns the address by which it knows
-        this node, which is empty for versions before 0.4.0.
+        this node.
         """
         hello = self._hello(member)
         hello.ClearField("directory_id")
@@ -316,6 +317,7 @@ class Transport:
             recipient_directory_id=self._known_peers.directory_of(peer),
             supported_feature_level=self._report.supported,
             allowed_feature_level=self._report.allowed,
+            version=installed_version(),
         )
 
     def _refused(self, peer: NodeId, address: str, refusal: grpc.aio.AioRpcError) -> None:

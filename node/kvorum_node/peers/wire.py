@@ -45,7 +45,7 @@ def encode(
             heartbeat.read_round = message.read_round
             heartbeat.committed = message.committed
             heartbeat.echo = message.echo
-            heartbeat.answers_reads = message.answers_reads
+            heartbeat.answers_reads = True  # Followers of the previous release require it.
             heartbeat.is_quiet = message.is_quiet
         case raft.HeartbeatReply():
             _encode_heartbeat_reply(message, wire.heartbeat_reply)
@@ -137,7 +137,6 @@ def decode(wire: pb.RaftMessage) -> raft.Message | None:
                 read_round=heartbeat.read_round,
                 committed=Index(heartbeat.committed),
                 echo=heartbeat.echo,
-                answers_reads=heartbeat.answers_reads,
                 is_quiet=heartbeat.is_quiet,
             )
         case "heartbeat_reply":

@@ -137,7 +137,7 @@ class Raft:
     @property
     def can_ask_leader(self) -> bool:
         """Whether this member follows a leader that answers `ask_leader`."""
-        return isinstance(self.role, Follower) and self.role.reads.is_supported
+        return isinstance(self.role, Follower) and self.role.leader is not None
 
     @property
     def heard_by_leader_at(self) -> int:

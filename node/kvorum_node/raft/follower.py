@@ -79,7 +79,6 @@ def on_heartbeat(raft: Raft, role: Follower, message: Heartbeat) -> None:
     echo = min(message.echo, raft.clock)  # see freshness.py
     raft.freshness.learn(message.committed, echo)
     follower_reads.on_echo(raft, role, echo)
-    role.reads.is_supported = message.answers_reads
     raft.send(
         HeartbeatReply(
             sender=raft.node,

@@ -20,8 +20,6 @@ Rules:
 - Heartbeats return the time of the follower's last reply (freshness.py). While this *echo* changes,
   the leader hears the follower. If the echo is much later than an unanswered request, the request
   or its reply may be lost, and the follower sends the same request again.
-- Older versions ignore the request. A follower sends it only if the heartbeats of its leader
-  announce support.
 """
 
 from __future__ import annotations
@@ -46,9 +44,6 @@ _MAX_NUMBER: Final = 2**64 - 1
 class FollowerReads:
     """The state of a follower's reads in one term."""
 
-    is_supported: bool = False
-    """Whether the leader answers requests."""
-
     request: int | None = None
     """The request of the host that waits for a reply. A later request replaces it."""
 
@@ -68,7 +63,7 @@ class FollowerReads:
 
 def ask(raft: Raft, role: Follower, request: int) -> None:
     reads = role.reads
-    if role.leader is None or not reads.is_supported:
+    if role.leader is None:
         raise NotLeading
     reads.request, reads.number = request, _draw_number(raft)
     _send_request(raft, reads, role.leader)

@@ -15,9 +15,8 @@ age. A follower also accepts heartbeats of a leader that has been replaced witho
 a leader steps down in less than two election timeouts, because it does not hear from a majority.
 
 After a reboot or on another machine, the follower's clock can be far behind that of its previous
-process. The leader returns the old time until the next reply, and leaders up to 0.8.0 for their
-whole term. A time in the future therefore counts as the arrival of the heartbeat. The follower
-cannot ignore it, because it would not become ready during a rolling upgrade.
+process. The leader returns the old time until the next reply. A time in the future therefore counts
+as the arrival of the heartbeat.
 """
 
 from collections import deque

@@ -93,9 +93,6 @@ class Heartbeat(Message):
     echo: int = 0
     """The newest `clock` that the leader has received from the recipient, or 0."""
 
-    answers_reads: bool = True
-    """Whether the leader answers a ReadIndexRequest. False for older versions."""
-
     is_quiet: bool = False
     """The reply is not urgent: the leader only needs it within one heartbeat interval."""
 
@@ -113,7 +110,7 @@ class HeartbeatReply(Message):
     """The sender wants to learn of each commit at once."""
 
     applied: Index | None = None
-    """The last entry that the sender has applied. None for older versions."""
+    """The last entry that the sender has applied. None if its host has not reported one."""
 
     may_wait: bool = field(default=False, compare=False, repr=False)
     """Tells the host of the sender that it may hold this reply back, and send it together with the

@@ -7,7 +7,7 @@ other. Clients always send the plain key, and the leader chooses the key for the
     rate_limit:NAME:IDENTIFIER:ALGORITHM:WINDOW_MS  for each further limit
 
 The log has only ordinary commands, so this needs no feature level. A name with one limit uses the
-plain key, as it does with older nodes.
+plain key.
 
 Rules:
 

@@ -3,7 +3,7 @@
     python -m kvorum_node.sharing.helper DIRECTORY HISTORY_SECONDS
 
 Its file descriptor 3 is the locked directory. When it has opened the store or failed to, it writes
-a Status to stdout. A process of an earlier version can start it, so all of this must stay as it is.
+a Status to stdout. A process of the previous release can start it, so this must stay compatible.
 
 It ends after its last guest, at SIGTERM, and when another version of kvorum has been installed. If
 guests remain, they start the next helper.

@@ -60,8 +60,8 @@ from kvorum_node.storage.memory_budget import MemoryBudget
 from kvorum_node.storage.state_database import FIRST, Databases, MemoryDatabases, StateDatabase
 
 FORMAT: Final = 2
-"""The newest format of a directory. A node refuses a higher one. A directory keeps format 1, which
-older versions can open, until it has a database in states/."""
+"""The newest format of a directory. A node refuses a higher one. A directory keeps format 1
+until it has a database in states/."""
 
 _IDENTITY: Final = "kvorum.json"
 _NEW_IDENTITY: Final = "kvorum.json.new"
@@ -234,7 +234,7 @@ class DataDirectory:
                 hand_over(self.lock.reach(self.path), _OWN, self._user)
 
     def raise_format(self) -> None:
-        """Make older versions refuse the directory, because they would not find its state."""
+        """Record that the directory has a database in states/."""
         if self._content.format < FORMAT:
             self._save(replace(self._content, format=FORMAT))
 

@@ -37,8 +37,8 @@ def explain_owner(lock: Path, pid: str) -> str:
     return (
         f"the process with pid {pid}{_command(lock, pid)}. Stop that process first. If it is a"
         " node, give its address as the target instead: kvorum://host:port. Programs share a"
-        " directory, except with exclusive=True, with an older version of kvorum, or on a file"
-        " system without Unix sockets"
+        " directory, except with exclusive=True or on a file system"
+        " without Unix sockets"
     )
 
 

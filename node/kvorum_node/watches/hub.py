@@ -431,10 +431,9 @@ def _must_leave(watch: Watch, failures: int) -> bool:
     """Whether the node ends the watch after this many checks in a row have found no leader.
 
     A client should leave a silent node after three progress intervals. With a long interval, that
-    would be too late. Other watches end one check later, for the clients that have no timer. Python
-    clients must have left by then: behind a load balancer, versions up to 0.3.0 open a new
-    connection only after silence. These watches also send their remaining changes first, because
-    no node may be able to begin them again until an outage is over.
+    would be too late. Other watches end one check later, for the clients that have no timer. These
+    watches also send their remaining changes first, because no node may be able to begin them again
+    until an outage is over.
     """
     if watch.interval_ms > limits.DEFAULT_PROGRESS_INTERVAL_MS:
         return failures >= _LEADER_CHECKS

@@ -8,11 +8,9 @@ from pathlib import Path
 import pytest
 
 import kvorum
-from kvorum import InvalidArgument, NamespaceNotFound, QuotaExceeded
-from kvorum._transport.embedded.backend import EmbeddedBackend
+from kvorum import NamespaceNotFound, QuotaExceeded
 from kvorum.local_cluster.cluster import LocalCluster
-from kvorum_node.machine import levels
-from tests.support.client.backends import backend_of, node_of
+from tests.support.client.backends import node_of
 from tests.support.eventually import eventually
 from tests.support.programs import run_program
 
@@ -23,33 +21,6 @@ def files_of(directory: Path) -> set[str]:
     """The names in the first two levels, except for those that RocksDB chooses."""
     found = (*directory.glob("*"), *directory.glob("*/*/"))
     return {str(path.relative_to(directory)) for path in found}
-
-
-async def test_only_a_created_namespace_raises_the_feature_level(tmp_path: Path) -> None:
-    async with kvorum.open(tmp_path) as kv:
-        assert isinstance(backend_of(kv), EmbeddedBackend)
-        level = node_of(kv).replica.feature_level
-        before = level.current
-        await kv.namespace("default").put("k", 1)
-        assert [one.name for one in await kv.namespaces.list()] == ["default"]
-        for refused in (
-            kv.namespace("shop").get("k"),
-            kv.namespaces.drop("shop"),
-            kv.namespaces.set("shop", quota=1),
-            kv.namespaces.create("shop", replicas=0),
-            kv.namespaces.create("default"),
-        ):
-            with pytest.raises(InvalidArgument):
-                await refused
-        await kv.namespaces.resume_moves()
-        assert level.current == before < levels.NAMESPACES
-        await kv.namespaces.create("shop")
-        assert level.current >= levels.NAMESPACES
-        with pytest.raises(InvalidArgument, match="needs a quota"):
-            await kv.namespaces.create("pages", evict=True)
-        assert level.current < levels.EVICTION
-        await kv.namespaces.create("pages", quota=10**9, evict=True)
-        assert level.current == levels.EVICTION
 
 
 def test_a_drop_deletes_the_files_while_other_threads_read(tmp_path: Path) -> None:

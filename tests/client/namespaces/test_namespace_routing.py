@@ -11,7 +11,7 @@ from unittest.mock import patch
 import pytest
 
 import kvorum
-from kvorum import KV, Closed, FeatureUnavailable, InvalidArgument, NamespaceInfo, NamespaceNotFound
+from kvorum import KV, Closed, InvalidArgument, NamespaceInfo, NamespaceNotFound
 from kvorum._transport import resolver
 from kvorum._transport.cluster import blocking_sessions, leader_search
 from kvorum.admin import ClusterAdmin
@@ -253,7 +253,7 @@ async def test_outdated_redirects_do_not_hide_the_leader(
     monkeypatch.setattr(leader_search, "RENEW_SECONDS", 0.1)
     n1, n2, _ = nodes
     for node in nodes:
-        node._leadership.group, node._leadership.can_relay = 2, True
+        node._leadership.group = 2
     redirect = not_leader(n2)  # A slow client can return to n1 before it has reached n2.
     n1.script = lambda call: succeed(call) if n2.calls else redirect(call)
     n2.script = not_leader()
@@ -261,14 +261,6 @@ async def test_outdated_redirects_do_not_hide_the_leader(
         shop = await backend_of(kv).group(GroupInfo(id=2))
         await shop.call(Call(get=GetRequest(key=b"k")), timeout_seconds=30)
         assert n2.calls
-
-
-async def test_nodes_without_namespaces_give_a_clear_error(kv: KV, nodes: Nodes) -> None:
-    for node in nodes:
-        node.script = lambda call: InvalidArgument("the call has no request")
-    for work in (kv.namespace("shop").put("k", 1), kv.namespaces.create("shop")):
-        with pytest.raises(FeatureUnavailable, match="has no namespaces: update all nodes"):
-            await work
 
 
 def describe(call: Call) -> Reply:

@@ -75,7 +75,7 @@ async def test_a_store_accepts_a_lower_term_if_no_node_has_the_higher_one() -> N
             writing = asyncio.create_task(kv.put("k", 1))
             await eventually(lambda: node.calls)
             node.follow(None, term=6)
-            again = Leadership(term=1, leader="n1", address=node.address, can_relay=True)
+            again = Leadership(term=1, leader="n1", address=node.address)
             again.members.append(node.address)
             node.say(SessionResponse(leadership=again))
             node.answer(node.calls[0])

@@ -10,7 +10,6 @@ from kvorum import (
     ClientForgotten,
     Closed,
     DeadlineExceeded,
-    InvalidArgument,
     KvorumError,
     NoNodeReachable,
     OutcomeUnknown,
@@ -373,33 +372,19 @@ class TestDoubt:
         assert len(n1.calls) == 1
 
 
-def full_and_old(call: Call) -> KvorumError:
-    if call.txn.use_headroom:
-        return InvalidArgument("the call has a field that this version does not know")
-    return QuotaExceeded("full")
-
-
-async def test_a_node_without_headroom_reports_its_quota(nodes: Nodes, kv: KV) -> None:
-    n1, _, _ = nodes
-    n1.script = full_and_old
-    with pytest.raises(QuotaExceeded):
-        await kv.atomic().put("a", 1).use_headroom().commit()
-    assert [call.txn.use_headroom for call in n1.calls] == [False, True]
-
-
 async def test_a_lost_transaction_keeps_its_number_in_the_headroom(nodes: Nodes, kv: KV) -> None:
     n1, _, _ = nodes
-    scripts = [silent, full_and_old, full_and_old, full_and_old, succeed]
+    scripts = [silent, lambda _: QuotaExceeded("full"), succeed]
 
     def in_turn(call: Call) -> Reply | KvorumError | None:
         return scripts[len(n1.calls) - 1](call)
 
     n1.script = in_turn
-    writing = asyncio.create_task(kv.atomic().add("a").use_headroom().commit())
+    writing = asyncio.create_task(kv.atomic().add("a").commit())
     await eventually(lambda: n1.calls)
     n1.break_streams()
     assert (await writing).succeeded
-    assert [call.txn.use_headroom for call in n1.calls] == [False, False, True, False, True]
+    assert [call.txn.use_headroom for call in n1.calls] == [False, False, True]
     assert len({call.txn.origin.sequence for call in n1.calls}) == 1
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from kvorum import KV, Closed, InvalidArgument, NoNodeReachable, OutcomeUnknown
 from kvorum._shared.network import endpoint
-from kvorum._transport.cluster import advice, follower_calls, patience
+from kvorum._transport.cluster import advice, patience
 from kvorum.errors import ClientForgotten, PermissionDenied
 from kvorumpb.v1.kv_pb2 import Call, Leadership, SessionResponse
 from tests.support.client.backends import backend_of
@@ -52,26 +52,6 @@ async def test_a_follower_keeps_its_calls_if_the_leader_is_no_faster(nodes: Node
         node.answer(node.calls[0])
         await reading
     assert (len(n1.calls), len(n2.calls)) == (1, 1)
-
-
-async def test_an_older_follower_gets_linearizable_reads_until_the_advice_expires(
-    nodes: Nodes, kv: KV, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    n1, n2, _ = nodes
-    await spread(kv, n1, n2)
-    await kv.put("k", 1)
-    await kv.get("k")
-    await kv.list("k")
-    await kv.get("k", consistency="lease")
-    assert [call.WhichOneof("request") for call in n1.calls] == ["put", "get"]
-    assert [call.WhichOneof("request") for call in n2.calls] == ["get", "list"]
-
-    monkeypatch.setattr(advice, "ADVICE_SECONDS", 0)
-    monkeypatch.setattr(follower_calls, "IDLE_SECONDS", 0)
-    await advise(kv, n1, n2)
-    await kv.get("last")
-    assert n1.calls[-1].get.key == b"last"
-    await eventually(lambda: not n2.open_streams)
 
 
 @pytest.mark.parametrize("problem", ["refuses", "is silent", "stops"])

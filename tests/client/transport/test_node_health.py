@@ -79,7 +79,7 @@ async def nodes(clock_without_stalls, monkeypatch):
     async with WatchingNode("n1") as n1, WatchingNode("n2") as n2:
         for node in (n1, n2):
             node.follow(n1, term=1)
-            node.watch_script = lambda _: [WatchUpdate(begun=WatchBegun(answers_progress=True))]
+            node.watch_script = lambda _: [WatchUpdate(begun=WatchBegun())]
         yield n1, n2
 
 

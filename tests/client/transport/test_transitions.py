@@ -20,7 +20,6 @@ from kvorum._transport.cluster.transitions import (
     event_of,
     state_after,
 )
-from kvorumpb.v1.kv_pb2 import Call
 from tests.support.sources import ROOT
 
 CASES = list(product(Event, Route, ~State.ANSWERED))
@@ -67,11 +66,7 @@ def test_each_row_decides_a_case(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )
 def test_the_event_of_an_error(error: errors.KvorumError, event: Event) -> None:
-    assert event_of(error, Call()) is event
-
-
-def test_an_unknown_field_is_the_headroom_only_if_the_call_asks_for_it() -> None:
-    assert event_of(UNKNOWN_FIELD, Call(txn={"use_headroom": True})) is Event.NO_HEADROOM
+    assert event_of(error) is event
 
 
 def test_the_manual_shows_the_table() -> None:

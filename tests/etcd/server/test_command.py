@@ -13,13 +13,9 @@ import httpx
 import pytest
 
 from kvorum import open_sync
-from kvorum.errors import FeatureUnavailable
 from kvorum.etcd.server.running import GRACE_SECONDS
-from kvorum.etcd.server.users import Target
-from kvorum.local_cluster.processes import free_ports
 from tests.support.command_line import kvorum
-from tests.support.etcd.gateways import b64, gateway, gateway_process
-from tests.support.node.served import config_at, serving
+from tests.support.etcd.gateways import b64, gateway_process
 from tests.support.pages import joined
 from tests.support.sources import ROOT
 
@@ -66,15 +62,6 @@ def test_a_missing_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.delitem(sys.modules, f"kvorum.etcd.server.{name}")
     monkeypatch.setitem(sys.modules, "uvicorn", None)
     assert re.search(r"needs uvicorn: .*\[etcd\]", refusal()[1])
-
-
-@pytest.mark.slow
-async def test_a_low_feature_level_is_refused(tmp_path: Path) -> None:
-    config = config_at(tmp_path, *free_ports(1), max_feature_level=5)
-    async with serving(config):
-        with pytest.raises(FeatureUnavailable, match="API needs feature level 6"):
-            async with gateway(Target(f"kvorum://{config.listen}", addresses=(config.listen,))):
-                pass
 
 
 @pytest.mark.slow

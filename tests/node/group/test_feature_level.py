@@ -1,25 +1,25 @@
 """The feature level, with nodes that report the levels of other versions."""
 
-import asyncio
 from pathlib import Path
 
 import pytest
 
-from kvorum.errors import DataDirectoryMismatch, FeatureUnavailable
+from kvorum.errors import DataDirectoryMismatch
 from kvorum_node.embedded import EmbeddedNode
 from kvorum_node.group.feature_level import Report
 from kvorum_node.machine import levels
-from tests.support.eventually import DEADLINE_SECONDS, eventually
+from tests.support.eventually import eventually
 from tests.support.node.node_group import Member, NodeGroup
 
-NEWEST = Report.of_this_version()
-SILENT = Report()
-"""The report of the versions that have no feature level."""
+NEXT = levels.SUPPORTED + 1
+OLD = Report.of_this_version()
+NEWEST = Report(NEXT, NEXT)
+HELD = Report(NEXT, levels.SUPPORTED)
 
 
-async def require(member: Member, level: int) -> None:
-    deadline = asyncio.get_running_loop().time() + DEADLINE_SECONDS
-    await member.node.replica.feature_level.require(level, "this", deadline=deadline)
+@pytest.fixture(autouse=True)
+def a_further_level(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(levels, "SUPPORTED", NEXT)
 
 
 async def restart(member: Member, report: Report = NEWEST) -> None:
@@ -37,17 +37,15 @@ async def lead(group: NodeGroup, number: int) -> Member:
 
 @pytest.mark.slow
 async def test_the_level_rises_when_every_member_allows_it() -> None:
-    async with NodeGroup(3, reports={1: NEWEST, 2: SILENT, 3: Report.of_this_version(2)}) as group:
+    async with NodeGroup(3, reports={1: NEWEST, 2: OLD, 3: HELD}) as group:
         leader = await lead(group, 1)
-        with pytest.raises(FeatureUnavailable, match=r"has level 1: n2 needs an update$"):
-            await require(leader, levels.ACCESS)
+        level, held = leader.node.replica.feature_level, "n3 has the setting max_feature_level = 8"
+        await eventually(lambda: level.obstacles() == ["n2 needs an update", held])
 
         await restart(group[2])
-        await eventually(lambda: leader.node.replica.feature_level.current == levels.ACCESS)
-        assert leader.node.replica.feature_level.obstacles() == [
-            "n3 has the setting max_feature_level = 2"
-        ]
-        await restart(group[2], SILENT)  # the rollback that the setting allows
+        await eventually(lambda: level.obstacles() == [held])
+        assert level.current == OLD.supported
+        await restart(group[2], OLD)  # the rollback that the setting allows
         await leader.put(b"k")
         await group.same()
 
@@ -60,7 +58,7 @@ async def test_the_level_rises_when_every_member_allows_it() -> None:
 @pytest.mark.slow
 async def test_the_report_of_a_member_that_is_down_does_not_count() -> None:
     """The member may return with an older version."""
-    async with NodeGroup(5, reports=dict.fromkeys(range(1, 6), NEWEST) | {3: SILENT}) as group:
+    async with NodeGroup(5, reports=dict.fromkeys(range(1, 6), NEWEST) | {3: OLD}) as group:
         leader = await lead(group, 1)
         level = leader.node.replica.feature_level
         await eventually(lambda: level.obstacles() == ["n3 needs an update"])
@@ -68,8 +66,18 @@ async def test_the_report_of_a_member_that_is_down_does_not_count() -> None:
         await eventually(lambda: len(level.obstacles()) == 2)
         await restart(group[3])
         await eventually(lambda: len(level.obstacles()) == 1)
-        with pytest.raises(FeatureUnavailable, match="has level 1: n2 does not answer"):
-            await require(leader, levels.ACCESS)
+        await leader.put(b"k")
+        assert level.obstacles() == ["n2 does not answer (start it, or remove it)"]
+        assert level.current == OLD.supported
+
+
+async def test_the_oldest_level_does_not_wait_for_a_member_that_is_down() -> None:
+    async with NodeGroup(3) as group:
+        await group.leader()
+        await group[3].stop()
+        for number in (1, 2):
+            await restart(group[number])
+        await eventually(lambda: group[1].node.replica.feature_level.current == levels.OLDEST)
 
 
 async def test_a_node_below_the_level_joins_only_after_its_update(
@@ -77,9 +85,8 @@ async def test_a_node_below_the_level_joins_only_after_its_update(
 ) -> None:
     async with NodeGroup(1, reports={1: NEWEST}) as group:
         leader = await group.leader()
-        await require(leader, levels.SUPPORTED)
         old = await group.make(2)
-        old.report = SILENT
+        old.report = OLD
         await leader.node.replica.member_changes.add(old.address, old.id, learner=False)
         await old.start(None)
 
@@ -98,11 +105,9 @@ async def test_data_of_a_higher_level_is_refused(
 ) -> None:
     store = await EmbeddedNode.open(tmp_path)
     level = store._node.replica.feature_level
-    await store._node.replica.group.read(deadline=float("inf"))
-    assert level.current == levels.BASIC, "an embedded store keeps its level until it needs more"
-    await level.require(levels.SUPPORTED, "this", deadline=float("inf"))
+    await eventually(lambda: level.current == NEXT)
     await store.close()
 
-    monkeypatch.setattr(levels, "SUPPORTED", levels.ACCESS)
-    with pytest.raises(DataDirectoryMismatch, match=r"has feature level \d, .* supports up to 2"):
+    monkeypatch.setattr(levels, "SUPPORTED", OLD.supported)
+    with pytest.raises(DataDirectoryMismatch, match=r"has feature level \d, .* supports up to 8"):
         await EmbeddedNode.open(tmp_path)

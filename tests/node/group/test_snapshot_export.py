@@ -24,11 +24,10 @@ from kvorum.errors import (
     StorageError,
 )
 from kvorum_node import services
-from kvorum_node.group.feature_level import Report
 from kvorum_node.group.snapshots.check import verify
 from kvorum_node.group.snapshots.export import Backups
 from kvorum_node.group.verifier import state_corrupt
-from kvorum_node.machine import Machine, levels
+from kvorum_node.machine import Machine
 from kvorum_node.raft.log import Compacted
 from kvorum_node.raft.types import DEFAULT_GROUP, Index
 from kvorum_node.storage.engine import Batch, Family
@@ -267,7 +266,7 @@ async def test_a_broken_stream_is_an_error_and_not_the_end(leader: Member) -> No
     assert raised.value.retryable
 
 
-async def test_files_are_only_sent_if_the_client_and_the_feature_level_allow_it(
+async def test_files_are_only_sent_if_the_client_allows_it(
     tmp_path: Path,
 ) -> None:
     async def formats(member: Member) -> list[int]:
@@ -281,21 +280,14 @@ async def test_files_are_only_sent_if_the_client_and_the_feature_level_allow_it(
                 found.append(file.format)
         return found
 
-    async with NodeGroup(1, tmp_path, reports={1: Report.of_this_version(3)}) as group:
+    async with NodeGroup(1, tmp_path) as group:
         member = await group.leader()
         await member.fill(20)
-        await eventually(lambda: member.node.replica.feature_level.current == 3)
-        assert await formats(member) == [ROWS, ROWS, ROWS]
-        await member.stop()
-        member.report = Report.of_this_version()
-        await member.start(None)
-        await eventually(lambda: member.node.replica.feature_level.current >= levels.FILES)
         assert await formats(member) == [ROWS, FILES, FILES]
 
 
 async def test_a_state_in_memory_is_sent_as_rows() -> None:
-    async with NodeGroup(1, reports={1: Report.of_this_version()}) as group:
+    async with NodeGroup(1) as group:
         member = await group.leader()
-        await eventually(lambda: member.node.replica.feature_level.current >= levels.FILES)
         async with aclosing(member.node.replica.backups.save(FILES)) as parts:
             assert format_of((await anext(parts)).header) == ROWS

@@ -16,11 +16,10 @@ from typing import Any, NoReturn
 import pytest
 
 from kvorum_node.background import cancel_tasks
-from kvorum_node.group.feature_level import Report
 from kvorum_node.group.snapshots import transfer
 from kvorum_node.group.snapshots.reconciliation import reconcile
 from kvorum_node.group.snapshots.stream import CannotStore, FilesRefused, SnapshotFailed
-from kvorum_node.machine import ContentHash, Machine, levels
+from kvorum_node.machine import ContentHash, Machine
 from kvorum_node.raft.types import GroupId
 from kvorum_node.storage import checkpoint
 from kvorum_node.storage.data_directory import Storage
@@ -206,10 +205,9 @@ async def test_a_crash_at_any_step_leaves_the_old_state_or_the_new_one(tmp_path:
     assert found.count(NEW) > 3
 
 
-async def catch_up(group: NodeGroup, level: int, before: Callable[[Member], None]) -> Member:
+async def catch_up(group: NodeGroup, before: Callable[[Member], None]) -> Member:
     """Let a follower fall behind the log and catch up. `before` gets the leader. Returns it."""
     leader, [follower, _] = await group.leader(), await group.followers()
-    await eventually(lambda: leader.node.replica.feature_level.current == level)
     await follower.stop()
     behind, written = leader.applied, 0
     while leader.first_index <= behind + 1:
@@ -235,26 +233,23 @@ def lack_hard_links(patch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("level", "obstacle", "files"),
+    ("obstacle", "files"),
     [
-        (levels.FILES, lambda _: None, True),
-        (levels.FILES - 1, lambda _: None, False),
-        (levels.FILES, refuse_files, False),
-        (levels.FILES, lack_hard_links, False),
+        (lambda _: None, True),
+        (refuse_files, False),
+        (lack_hard_links, False),
     ],
-    ids=["files", "held back", "refused", "no checkpoint"],
+    ids=["files", "refused", "no checkpoint"],
 )
 async def test_a_leader_sends_files_if_it_can_and_otherwise_rows(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
-    level: int,
     obstacle: Callable[[pytest.MonkeyPatch], None],
     files: bool,
 ) -> None:
     monkeypatch.setattr(transfer, "RETRY_SECONDS", 3600)  # rows must follow without a retry
-    reports = dict.fromkeys((1, 2, 3), Report.of_this_version(level))
-    async with NodeGroup(3, tmp_path, log_max_bytes=1 << 16, reports=reports) as group:
-        follower = await catch_up(group, level, lambda _: obstacle(monkeypatch))
+    async with NodeGroup(3, tmp_path, log_max_bytes=1 << 16) as group:
+        follower = await catch_up(group, lambda _: obstacle(monkeypatch))
         number = follower.node.replica.group.state.id.number
         assert (number > 0) == files
         assert format_of(tmp_path / f"n{follower.id}") == (2 if files else 1)

@@ -14,10 +14,8 @@ from kvorum import limits
 from kvorum.errors import StorageError
 from kvorum_node.group import log_limits
 from kvorum_node.group.catch_up import Phase
-from kvorum_node.group.feature_level import Report
 from kvorum_node.group.snapshots import received_files, transfer
 from kvorum_node.group.snapshots.stream import Chunk, Header, Incomplete, Interrupted
-from kvorum_node.machine import levels
 from kvorum_node.observability.transfers import transfers_of
 from kvorum_node.raft.types import Index, NodeId
 from kvorum_node.storage.checkpoint import CheckpointWriter
@@ -96,10 +94,8 @@ async def write_until_the_log_is_cut(leader: Member) -> None:
 
 @asynccontextmanager
 async def interrupted(directory: Path) -> AsyncIterator[Transfer]:
-    report = Report.of_this_version(levels.FILES)
-    async with NodeGroup(3, directory, log_max_bytes=1 << 16, report=report) as group:
+    async with NodeGroup(3, directory, log_max_bytes=1 << 16) as group:
         leader, [follower, _] = await group.leader(), await group.followers()
-        await eventually(lambda: leader.node.replica.feature_level.current == levels.FILES)
         await follower.stop()
         await write_until_the_log_is_cut(leader)
         sending = Transfer(group, leader, follower)

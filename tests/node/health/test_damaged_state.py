@@ -12,7 +12,6 @@ import kvorum
 from kvorum.errors import StorageError
 from kvorum_node.storage.engine import is_damage
 from kvorum_node.storage.rocks.errors import storage_error
-from kvorumpb.v1.namespace_pb2 import NodeReport
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.node.node_group import NEWEST, Member, NodeGroup
 
@@ -113,16 +112,3 @@ async def test_the_first_report_after_a_restart_has_only_corruption(
         node = nodes[1].node
         await eventually(lambda: node.id in node.reports.heard)
         assert bool(node.reports.heard[node.id].report.disk.damaged_groups) == lasts
-
-
-@pytest.mark.slow
-async def test_a_successor_of_an_older_version_is_avoided() -> None:
-    async with NodeGroup(3, report=NEWEST) as nodes:
-        leader = await nodes.leader()
-        old, new = (one for one in nodes.members.values() if one is not leader)
-        await eventually(lambda: len(leader.node.reports.heard) == 3)
-        await nodes.same()
-        leader.node.reports.receive(old.id, NodeReport())
-        leader.node.replica._on_damage(storage_error("cannot read", Exception("Corruption")))
-        await eventually(lambda: old.leads or new.leads)
-        assert new.leads

@@ -1,7 +1,7 @@
 """Users and roles are part of the state: the log changes them, and snapshots contain them."""
 
 from kvorum_node.machine import Machine, levels
-from kvorum_node.machine.commands import ACCESS_FORMAT
+from kvorum_node.machine.commands import FORMAT
 from kvorum_node.raft.types import Entry, EntryKind, Index, Term
 from kvorum_node.storage.memory import MemoryEngine
 from kvorumpb.v1.access_pb2 import AccessRules
@@ -18,7 +18,7 @@ def rules(version: int) -> bytes:
 def set_rules(machine: Machine, version: int) -> bool:
     """Replace the rules of the previous version."""
     command = Command(set_access=SetAccess(previous_version=version - 1, rules=rules(version)))
-    batch = CommandBatch(format=ACCESS_FORMAT, log_time_ms=1, commands=[command])
+    batch = CommandBatch(format=FORMAT, log_time_ms=1, commands=[command])
     index = Index(machine.applied + 1)
     data = batch.SerializeToString()
     [[result]] = machine.apply([Entry(index, Term(1), EntryKind.COMMANDS, data)])

@@ -3,9 +3,8 @@
 from collections.abc import Iterator
 from typing import Any
 
-from kvorum._shared.operations import level_of
 from kvorum_node.machine import levels
-from kvorumpb.v1.command_pb2 import CommandBatch, GroupConfiguration, Transaction
+from kvorumpb.v1.command_pb2 import CommandBatch, GroupConfiguration
 
 # The fields and enum values that each level has added. Never add one to a released level.
 ADDED = {
@@ -92,8 +91,3 @@ def test_every_field_of_the_log_has_a_level() -> None:
     found = [*examples(CommandBatch.DESCRIPTOR), *examples(GroupConfiguration.DESCRIPTOR)]
     assert {name for names, _ in found for name in names} == set(LEVELS)
     assert max(ADDED) <= levels.SUPPORTED
-
-
-def test_a_transaction_needs_the_level_of_its_newest_field() -> None:
-    for names, content in examples(Transaction.DESCRIPTOR):
-        assert level_of(Transaction(**content)) == max(LEVELS[name] for name in names), names

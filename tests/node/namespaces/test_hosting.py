@@ -5,16 +5,13 @@ from unittest import mock
 
 import pytest
 
-from kvorum.errors import FeatureUnavailable, NamespaceNotFound
-from kvorum_node.group.feature_level import Report
-from kvorum_node.group.timing import Timing
+from kvorum.errors import NamespaceNotFound
 from kvorum_node.namespaces.mover import Mover
 from kvorum_node.raft.types import GroupId
 from kvorum_node.storage.raft_log import stored_members
 from kvorumpb.v1.kv_pb2 import Call, GetRequest, PutRequest
 from kvorumpb.v1.namespace_pb2 import (
     CatalogueGroup,
-    CreateNamespace,
 )
 from tests.support.eventually import eventually
 from tests.support.node.moves import drop
@@ -73,20 +70,6 @@ async def test_a_dropped_namespace_is_deleted_also_by_a_node_that_was_down(tmp_p
             await eventually(lambda member=member: new.id in member.node.replicas)
             assert stored_members(member.node.storage.log) == {GroupId(new.id): number}
             assert databases_in(tmp_path / f"n{number}") == ["state", f"states/{new.id}/0"]
-
-
-async def test_namespaces_need_their_feature_level() -> None:
-    quick = Timing(tick_seconds=0.02, election_timeout_seconds=0.2)  # each refusal waits this long
-    async with NodeGroup(1, timing=quick) as nodes:
-        with pytest.raises(FeatureUnavailable, match="needs feature level 5"):
-            await nodes.create("shop")
-    async with NodeGroup(1, timing=quick, report=Report.of_this_version(max_level=6)) as nodes:
-        await nodes.create("shop")
-        with pytest.raises(FeatureUnavailable, match="that evicts needs feature level 7"):
-            await nodes.create("pages", quota_bytes=1 << 30, evict=True)
-        restored = CreateNamespace(name="pages", settings={"quota_bytes": 1 << 30, "evict": True})
-        with pytest.raises(FeatureUnavailable, match="that evicts needs feature level 7"):
-            await nodes[1].node.restores.restore(restored, mock.Mock(), mock.Mock())
 
 
 async def test_the_next_start_completes_a_deletion_that_has_failed(tmp_path: Path) -> None:

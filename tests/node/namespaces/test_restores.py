@@ -13,7 +13,6 @@ import pytest
 from kvorum._shared.snapshot_file import FILES, ROWS
 from kvorum.admin import ClusterAdmin
 from kvorum.errors import (
-    FeatureUnavailable,
     InvalidArgument,
     KvorumError,
     LimitExceeded,
@@ -22,9 +21,8 @@ from kvorum.errors import (
     PermissionDenied,
     QuotaExceeded,
 )
-from kvorum_node.group.feature_level import Report
 from kvorum_node.machine import Machine, levels
-from kvorum_node.machine.commands import CATALOGUE_FORMAT
+from kvorum_node.machine.commands import FORMAT
 from kvorum_node.namespaces.recovery import name_heir, take_over
 from kvorum_node.namespaces.store import SKIPPED_GROUPS
 from kvorum_node.namespaces.view import View
@@ -97,7 +95,7 @@ async def test_default_becomes_a_namespace_without_what_it_knew_of_its_cluster(
         await nodes.call(Call(register_client=RegisterClientRequest(client_id=7)))
         rules = AccessRules(version=1, users=[{"name": SECRET}]).SerializeToString()
         commands = [Command(set_access=SetAccess(rules=rules))]
-        batch = CommandBatch(format=CATALOGUE_FORMAT, commands=commands).SerializeToString()
+        batch = CommandBatch(format=FORMAT, commands=commands).SerializeToString()
         deadline = asyncio.get_running_loop().time() + DEADLINE_SECONDS
         await nodes[1].node.replica.group.submit(batch, 1, deadline=deadline)
         parts = await saved(nodes, max_format)
@@ -136,7 +134,7 @@ async def check_that_an_empty_heir_repeats_no_revision(node: Node, group: GroupI
 
 
 @pytest.mark.slow
-async def test_a_backup_with_leases_needs_their_feature_level(tmp_path: Path) -> None:
+async def test_a_backup_keeps_its_leases(tmp_path: Path) -> None:
     def on_lease(namespace: str, **operation: Any) -> Call:
         return Call(txn={"namespace": namespace, "transaction": {"operations": [operation]}})
 
@@ -148,10 +146,6 @@ async def test_a_backup_with_leases_needs_their_feature_level(tmp_path: Path) ->
             0
         ].get_lease.lease.id == 1
         assert nodes[1].node.replicas[group].group.machine.feature_level >= levels.KEY_LEASES
-    async with NodeGroup(1, tmp_path, report=Report.of_this_version(levels.NAMESPACES)) as nodes:
-        with pytest.raises(FeatureUnavailable, match="a backup with leases needs feature level 6"):
-            await restore(nodes, parts)
-        await nothing_remains(nodes[1], tmp_path)
 
 
 async def test_a_restore_needs_files_for_all_its_partitions_on_one_node(

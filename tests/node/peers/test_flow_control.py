@@ -103,8 +103,3 @@ def test_diverging_clocks_make_no_message_late(rate: float) -> None:
     window = ReceiveWindow()
     for second in range(1, 1000):
         assert window.receive(PeerMessage(sent_us=second * 1_000_000), second * rate) is None
-
-
-def test_an_old_sender_gets_no_window() -> None:
-    window = ReceiveWindow()
-    assert [window.receive(PeerMessage(), now) for now in (1, 100)] == [None, None]

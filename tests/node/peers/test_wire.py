@@ -103,7 +103,6 @@ MESSAGES: list[Message] = [
     HeartbeatReply(sender=SENDER, recipient=RECIPIENT, term=TERM, has_watches=True),
     HeartbeatReply(sender=SENDER, recipient=RECIPIENT, term=TERM, applied=Index(0)),
     HeartbeatReply(sender=SENDER, recipient=RECIPIENT, term=TERM, applied=Index(7)),
-    Heartbeat(sender=SENDER, recipient=RECIPIENT, term=TERM, commit=Index(0), answers_reads=False),
     Heartbeat(sender=SENDER, recipient=RECIPIENT, term=TERM, commit=Index(0), is_quiet=True),
     ReadIndexRequest(sender=SENDER, recipient=RECIPIENT, term=TERM, number=HIGHEST),
     ReadIndexReply(

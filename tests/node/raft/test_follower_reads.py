@@ -3,12 +3,10 @@
 from dataclasses import replace
 from random import Random
 
-import pytest
-
 from kvorum_node.raft.configuration import AddLearner
 from kvorum_node.raft.messages import Heartbeat, ReadIndexRequest
 from kvorum_node.raft.read_index import FollowerRequest, ReadState
-from kvorum_node.raft.types import Index, NodeId, NotLeading
+from kvorum_node.raft.types import Index, NodeId
 from tests.support.raft.raft_group import Host, as_leader, rounds_asked
 from tests.support.raft.raft_messages import (
     append,
@@ -121,11 +119,3 @@ def test_the_follower_commits_when_it_has_the_entry_of_the_leader() -> None:
     assert host.raft.log.committed == 0  # its entry 2@1 is not the leader's
     host.ask(append(2, "1@1", "2@2 3@2"))
     assert host.raft.log.committed == 2
-
-
-def test_a_leader_of_an_older_version_is_not_asked() -> None:
-    host = follower()
-    host.ask(replace(heartbeat(2, sender=3), answers_reads=False))
-    assert not host.raft.can_ask_leader
-    with pytest.raises(NotLeading):
-        host.raft.ask_leader(1)

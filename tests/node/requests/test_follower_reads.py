@@ -206,7 +206,7 @@ async def test_a_follower_keeps_the_reads_that_a_busy_leader_delays(
     assert (await reading)[0].HasField("get") == is_kept
 
 
-async def test_heartbeats_prove_the_newest_state_only_if_the_leader_cannot_be_asked(
+async def test_heartbeats_do_not_prove_the_newest_state(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(newest_state, "CATCH_UP_SECONDS", 0.05)
@@ -220,10 +220,6 @@ async def test_heartbeats_prove_the_newest_state_only_if_the_leader_cannot_be_as
         await eventually(lambda: follower.raft.freshness.as_of)
         with pytest.raises(TooStale, match="no majority has confirmed the leader"):
             await newest_state.wait_for_newest_state(follower.group)
-
-        follower.hear(replace(fresh, answers_reads=False))
-        await eventually(lambda: not follower.raft.can_ask_leader)
-        await newest_state.wait_for_newest_state(follower.group)
 
 
 async def test_a_follower_whose_disk_hangs_refuses_reads() -> None:

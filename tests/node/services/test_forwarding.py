@@ -47,7 +47,6 @@ class ScriptedLeader:
         self.script: Script | None = None
         self.asked = asyncio.Event()
         self.calls = 0
-        self.can_forward = True
         self.batches: list[int] = []
         self.metadata: dict[str, str | bytes] = {}
         self.successor: ScriptedLeader
@@ -82,7 +81,7 @@ class ScriptedLeader:
             await server.stop(None)
 
     async def _session(self, messages: AsyncIterator[Any], context: Any) -> None:
-        await context.write(kv_pb2.SessionResponse(leadership={"can_forward": self.can_forward}))
+        await context.write(kv_pb2.SessionResponse(leadership={}))
         writing = asyncio.Lock()
 
         async def answer(call: kv_pb2.Call) -> None:
@@ -166,12 +165,9 @@ async def a_follower(tmp_path: Path) -> AsyncIterator[tuple[WireClient, Scripted
     await asyncio.wait([task])
 
 
-@pytest_asyncio.fixture(loop_scope="session", params=["batches", "older leader"])
-async def follower(
-    tmp_path: Path, request: pytest.FixtureRequest
-) -> AsyncIterator[tuple[WireClient, ScriptedLeader]]:
+@pytest_asyncio.fixture(loop_scope="session")
+async def follower(tmp_path: Path) -> AsyncIterator[tuple[WireClient, ScriptedLeader]]:
     async with a_follower(tmp_path) as both:
-        both[1].can_forward = request.param == "batches"
         yield both
 
 

@@ -19,7 +19,7 @@ from kvorum.patterns import (
     chunked,
 )
 from kvorum_node.requests.translation import validated_read
-from kvorumpb.v1.kv_pb2 import LEASE, LINEARIZABLE, Call, Reply
+from kvorumpb.v1.kv_pb2 import LEASE, LINEARIZABLE
 from tests.support.client.round_trips import counting
 
 
@@ -63,21 +63,6 @@ async def test_sessions_can_be_read_with_a_lease(memory: KV) -> None:
     with counting(memory) as trips:
         assert await sessions.get(token) == await sessions.refresh(token) == created
     assert trips.consistencies == [LEASE, LEASE]
-
-
-async def test_a_cache_reads_linearizably_from_old_nodes(memory: KV) -> None:
-    carry = memory._backend.call
-
-    async def old_node(call: Call, *, timeout_seconds: float) -> Reply:
-        if call.txn.consistency:
-            raise InvalidArgument("the call has a field that this version does not know")
-        return await carry(call, timeout_seconds=timeout_seconds)
-
-    pages = Cache(memory, "pages", ttl=60)
-    await pages.set("home", 1)
-    with patch.object(memory._backend, "call", old_node), counting(memory) as trips:
-        assert [await pages.get("home") for _ in range(3)] == [1, 1, 1]
-    assert trips.consistencies == [LEASE, 0, 0, 0]
 
 
 async def test_a_lease_is_refused_for_writes(memory: KV) -> None:

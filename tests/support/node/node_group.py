@@ -219,7 +219,7 @@ class NodeGroup:
         report: Report = HELD,
         placement: Mapping[int, PlacementSettings] | None = None,
     ) -> None:
-        """`report` is for the nodes that `reports` does not list. Namespaces need NEWEST."""
+        """`report` is for the nodes that `reports` does not list."""
         self._report = report
         self._reports = reports or {}
         self._placement = placement or {}

@@ -164,7 +164,7 @@ class Client:
         self._repertoire = Repertoire(random, number, tick_us // MILLISECOND, plain=plain)
         if with_leases and not plain:
             tick_ms = tick_us // MILLISECOND
-            self._repertoire = LeaseRepertoire(random, number, tick_ms, oracle.has_key_leases)
+            self._repertoire = LeaseRepertoire(random, number, tick_ms)
         self._target: NodeId | None = None
         self._session: _Session | None = None
         self._sessions = 0

@@ -4,13 +4,11 @@ The clients of some groups make these calls in addition to those of calls.py. Th
 that an ID is often granted again after its lease has ended.
 """
 
-from collections.abc import Callable
 from random import Random
 from typing import Final
 
 from kvorum_node.machine import Machine
 from kvorum_node.machine.tables import LeaseTable
-from kvorum_node.requests.level_gate import LevelGate
 from kvorum_node.storage import layout
 from kvorum_node.storage.layout import StoredLease
 from kvorumpb.v1.command_pb2 import Check, Operation, Transaction
@@ -24,12 +22,8 @@ IDS: Final = (1, -2)
 
 
 class LeaseRepertoire(Repertoire):
-    def __init__(
-        self, random: Random, client: int, tick_ms: int, has_level: Callable[[], bool]
-    ) -> None:
-        """Below feature level 6, the calls are rare, because their refusal takes long."""
+    def __init__(self, random: Random, client: int, tick_ms: int) -> None:
         super().__init__(random, client, tick_ms, plain=False)
-        self._has_level = has_level
         self._granted = 0
         """The lease that the next operation attaches a key to. Otherwise few would have keys."""
 
@@ -41,7 +35,7 @@ class LeaseRepertoire(Repertoire):
         return request
 
     def write(self, call: int, seen: Seen) -> tuple[Call, Transaction]:
-        if self._random.random() > (0.7 if self._has_level() else 0.05):
+        if self._random.random() > 0.7:
             return super().write(call, seen)
         value = b"l%d-%d" % (self._client, call)
         if self._random.random() < 0.25:
@@ -124,12 +118,5 @@ MUTANTS: Final = (
         Machine,
         "may_have_expiring",
         _ignore_leases,
-    ),
-    (
-        "lease-below-the-level",
-        "the log has no fields of feature level 6 before the level is raised",
-        LevelGate,
-        "holds_back",
-        lambda *_: False,
     ),
 )

@@ -1,7 +1,7 @@
 """Nodes of different versions, which are updated and rolled back during a run.
 
-All nodes run the same code. An old node reports no feature level and never raises it. A real one
-would stop at a command above its level, so it must neither apply such a command nor be a voter.
+All nodes run the same code, and a new node supports a feature level that does not exist yet. A real
+old node would stop at this level, so it must neither apply it nor be a voter.
 """
 
 from collections import Counter
@@ -20,9 +20,10 @@ MIXED = 0.25
 MEAN_GAP_TICKS = 15
 """The mean time between two updates."""
 
-OLD = Report()
-HELD = Report.of_this_version(max_level=levels.ACCESS)
-NEW = Report.of_this_version()
+NEXT_LEVEL = levels.SUPPORTED + 1
+OLD = Report(levels.SUPPORTED, levels.SUPPORTED)
+HELD = Report(NEXT_LEVEL, levels.SUPPORTED)
+NEW = Report(NEXT_LEVEL, NEXT_LEVEL)
 NEXT = {OLD: (NEW, NEW, HELD), HELD: (NEW, NEW, OLD), NEW: ()}
 """What an operator installs next. Only first members hold the level back, and are rolled back. For
 a member that joins later, the level may be too high already."""
@@ -67,7 +68,7 @@ class Versions:
         # The leader learns the version of a node when it is a learner.
         for node in voters - self._around.operators.added_as_voters | {host.node}:
             other = self._hosts.get(node)
-            if other is not None and level > (other.version.supported or levels.ACCESS):
+            if other is not None and level > other.version.supported:
                 self._around.failed(f"feature level: {host} has level {level}, but {other} is old")
 
     def finish(self) -> None:

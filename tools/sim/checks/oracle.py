@@ -12,7 +12,6 @@ operations is therefore known, which makes the checks simple:
     once        An acknowledged write took effect exactly once, and a retry gets the first answer. A
                 refused write never took effect. A client that was registered is never forgotten.
     model       After each entry, every node has the revision and the log time of the model.
-    level       No entry has a field of feature level 6 before the entry that raises the level.
 """
 
 from collections import defaultdict
@@ -21,9 +20,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from kvorum import limits
-from kvorum._shared.operations import level_of
 from kvorum.errors import Compacted, FutureRevision
-from kvorum_node.machine import levels
 from kvorum_node.raft.types import (
     DEFAULT_GROUP,
     Entry,
@@ -86,8 +83,6 @@ class Oracle:
         self.acknowledged = 0
         """The highest revision that a client has received."""
         self.expired_leases = 0
-        self._level = 0 if group == DEFAULT_GROUP else levels.SUPPORTED
-        """Runs with other groups have only new nodes."""
         self._leases: defaultdict[tuple[int, int], list[dict[int, Lease]]] = defaultdict(list)
         """The different states of the leases, by revision and log time."""
         self._leases[0, 0].append({})
@@ -112,9 +107,6 @@ class Oracle:
     @property
     def revision(self) -> int:
         return self.model.revision
-
-    def has_key_leases(self) -> bool:
-        return self._level >= levels.KEY_LEASES
 
     # Committed entries.
 
@@ -145,12 +137,8 @@ class Oracle:
         model = self.model
         before = model.revision
         result = model.run(command)
-        self._level = max(self._level, command.set_feature_level.level)
         if not command.HasField("transaction"):
             return
-        needed = levels.SHORT_SEARCHES if command.short_searches else level_of(command.transaction)
-        if needed > max(self._level, levels.BASIC):
-            self.report(f"level: {entry} has {_text(command)} at the level {self._level}")
         if command.client_id:
             identity: Identity = (command.client_id, command.sequence)
             forgotten = result.error.reason in _FORGOTTEN

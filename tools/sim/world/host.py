@@ -109,7 +109,7 @@ class Host:
         """The factor by which syncs take longer than usual."""
         self.disk_hangs = False
         self.hanging_syncs: list[Callable[[], None]] = []
-        self.version = Report()
+        self.version = Report.of_this_version()
         self.reads = Reads(self)
         self.heartbeats: dict[GroupId, Heartbeat] = {}
         """The last one that the host has received in each group."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from kvorum.errors import FeatureUnavailable
@@ -129,15 +129,10 @@ class Transport:
             node.receive_notice(sender, letter.notice)
         if letter.report is not None:
             node.reports.receive(sender, letter.report)
-        # Most runs have only nodes that report no version. They count as old only next to others.
-        is_mixed = bool(letter.version.supported) != bool(self._host.version.supported)
         for number, (group, message) in enumerate(letter.messages, start=1):
             self._host.reads.provoke(self._process, group, message)
             self._repeat_earlier(group, message)
-            understood = message
-            if is_mixed and isinstance(message, Heartbeat):
-                understood = replace(message, answers_reads=False)
-            node.driver.receive(group, understood, is_last=number == len(letter.messages))
+            node.driver.receive(group, message, is_last=number == len(letter.messages))
 
     def _repeat_earlier(self, group: GroupId, message: Message) -> None:
         """When a node has returned to a group, a heartbeat for its earlier ID arrives very late."""

@@ -266,8 +266,7 @@ class SyncAtomic(Blocking):
         """Let a full store accept this transaction, which finishes work or withdraws something.
 
         The headroom beyond a quota is limited, so do not use it for writes that add work. `commit`
-        still raises `QuotaExceeded` if it is full too, or if the nodes are older than 0.8.0. A full
-        store costs a second round trip, during which later writes can overtake this one.
+        still raises `QuotaExceeded` if it is full too.
 
         If `commit` still raises `QuotaExceeded`, nothing was written, and you may call it again.
         """

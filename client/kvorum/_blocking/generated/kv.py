@@ -269,9 +269,7 @@ class BlockingKV(BlockingReader):
         """Iterate over the entries of a key that are still in the history, the newest one first.
 
         The first one is the current entry, unless the key is absent. Entries that were deleted or
-        have expired are included: the key was absent before each entry whose `version` is 1. Nodes
-        of older versions cannot return deleted entries, so the history then ends where the key was
-        absent.
+        have expired are included: the key was absent before each entry whose `version` is 1.
 
         Each entry needs one round trip.
 
@@ -313,9 +311,6 @@ class BlockingKV(BlockingReader):
 
         The store reads all keys with the prefix and their history, in many small calls. `timeout`
         applies to each of them. Writes continue in between, so the result is not from one moment.
-
-        Raises:
-            InvalidArgument: the node has an older version, which does not support this call.
         """
         return self._run_here(self._inner.usage(prefix, top=top, timeout=timeout))
 

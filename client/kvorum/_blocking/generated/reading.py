@@ -444,9 +444,6 @@ class BlockingReader(Blocking):
 
         Watches do not report these changes. `since` is the `position` of the previous result. Nodes
         remember only the last few thousand touches, and only until they restart.
-
-        Raises:
-            InvalidArgument: the node has an older version, which does not support this call.
         """
         return self._run_here(
             self._inner.touches(prefix, since=since, consistency=consistency, timeout=timeout)

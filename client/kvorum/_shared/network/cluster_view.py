@@ -97,7 +97,7 @@ class ClusterView:
     def routes_to_member(self, member: str, connected: Container[str]) -> list[Route]:
         """Return the relays to try for a member that does not answer at its address."""
         known = self.endpoints.items()
-        return [Route(key, member) for key, one in known if one.can_relay and key in connected]
+        return [Route(key, member) for key, one in known if one.was_reached and key in connected]
 
     def choose_for_watch(self, tried: set[str], replicas: Container[str]) -> str:
         """Return one of the healthiest nodes, first among `replicas`.

@@ -44,7 +44,7 @@ class Endpoint:
     has_left: bool = False
     """True if the latest list of members lacks this member. The list may come from a node that
     lags, so the address is not forgotten."""
-    can_relay: bool = False
+    was_reached: bool = False
     heard_at: float = -math.inf
     """When the node last answered on any stream."""
     on_failure: set[Callable[[], None]] = field(default_factory=set[Callable[[], None]])
@@ -55,7 +55,7 @@ class Endpoint:
 
     @property
     def is_entrance(self) -> bool:
-        return self.can_relay and not self.is_member
+        return self.was_reached and not self.is_member
 
     @property
     def is_proven(self) -> bool:

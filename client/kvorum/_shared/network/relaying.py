@@ -2,7 +2,6 @@
 
 This is the situation behind a port forward, NAT or a load balancer. The client names the member in
 the metadata of an RPC, and the node that gets the RPC relays it (kvorum_node/services/relay.py).
-Nodes of older versions ignore the metadata, and answer the RPC themselves.
 
 Rule: the client tries the address of the member first, and uses it whenever it works.
 """

@@ -34,11 +34,11 @@ METHOD: Final = "/kvorumpb.v1.KV/Session"
 
 
 def check_group(address: str, wanted: int, reported: int) -> None:
-    """Raise Unavailable unless a stream has the wanted group. Old nodes always serve `default`."""
+    """Raise Unavailable unless a stream has the wanted group."""
     if (reported or DEFAULT_GROUP) != wanted:
         raise Unavailable(
-            f"{address} has answered for another namespace: its version may be too old for"
-            f" namespaces, or a proxy may remove the metadata {METADATA}"
+            f"{address} has answered for another namespace: a proxy may remove the metadata"
+            f" {METADATA}"
         )
 
 
@@ -184,7 +184,7 @@ class SessionStream(Generic[C]):
         try:
             while isinstance(response := await self._stream.read(), SessionResponse):
                 self._receive(response)
-        except Unavailable as error:  # the node is in another cluster, or too old
+        except Unavailable as error:  # the node is in another cluster, or serves another group
             cause = error.with_traceback(None)
             self.is_open = False
         except grpc.aio.AioRpcError as error:

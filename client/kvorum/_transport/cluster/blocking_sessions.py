@@ -278,7 +278,7 @@ class _Session:
             self.is_usable = True
             return reply
         error = from_status(reply.error, write=writes) if reply else transitions.STREAM_ENDED
-        event = transitions.event_of(error, call)
+        event = transitions.event_of(error)
         route = transitions.route_of(is_advised=not self._to_leader, writes=writes)
         if transitions.decide(event, route, State.SENT) is not Action.FAIL:
             return Attempt(began_at, transitions.state_after(event, State.SENT))

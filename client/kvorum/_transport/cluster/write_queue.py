@@ -32,7 +32,7 @@ from kvorum._transport.cluster.transitions import State, event_of, state_after
 from kvorum._transport.cluster.window import Window
 from kvorum._transport.pending import Deadlines, PendingCall, Registration
 from kvorum.errors import DeadlineExceeded, KvorumError, NoNodeReachable
-from kvorumpb.v1.kv_pb2 import Call, Reply
+from kvorumpb.v1.kv_pb2 import Reply
 
 _TIMER_SECONDS: Final = 0.001
 """A timer can fire this much early."""
@@ -96,7 +96,7 @@ class WriteQueue:
 
     def _on_late(self, window: Window, sequence: int, state: State, reply: Reply) -> None:
         error = from_status(reply.error, write=True) if reply.HasField("error") else None
-        if error is None or state_after(event_of(error, Call()), state) is not State.LOST:
+        if error is None or state_after(event_of(error), state) is not State.LOST:
             window.resolve(sequence)
             self.send()
 

@@ -398,7 +398,7 @@ async def _notes_of_export(kv: "KV", *, is_named: bool) -> list[str]:
         )
         return [note] if await toolkit.evicts(kv) else []
     others = []
-    with suppress(KvorumError):  # Old nodes have no namespaces, and the export is complete.
+    with suppress(KvorumError):  # The export is complete, also without this note.
         found = (await kv.namespaces.overview()).namespaces  # It needs no leader of `default`.
         others = [one.name for one in found if one.name != kv.namespace_name]
     if not others:

@@ -10,7 +10,6 @@ from typing import Final
 
 from kvorum.errors import (
     DeadlineExceeded,
-    FeatureUnavailable,
     KvorumError,
     OutcomeUnknown,
     PermissionDenied,
@@ -41,10 +40,6 @@ async def prepare(kv: KV, target: Target) -> None:
             raise type(error)(
                 f"{error}. For its checks, the gateway needs a token with any permission in the"
                 f" namespace {target.namespace}: set KVORUM_TOKEN_FILE"
-            ) from None
-        except FeatureUnavailable as error:
-            raise FeatureUnavailable(
-                f"etcd's API needs feature level 6: see docs/operations/upgrades.md ({error})"
             ) from None
         except (Unavailable, DeadlineExceeded, OutcomeUnknown) as error:
             if type(error) is not reported:

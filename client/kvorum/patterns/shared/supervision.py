@@ -28,7 +28,7 @@ async def supervised(watch: Watch[Any]) -> AsyncIterator[None]:
 
 
 async def _ask(watch: Watch[Any]) -> None:
-    with suppress(KvorumError):  # The node is too old, or the reader of the watch gets the error.
+    with suppress(KvorumError):  # The reader of the watch gets the error.
         for seconds in _PAUSES_SECONDS:
             await asyncio.sleep(seconds)
             await watch.request_progress(0)

@@ -214,7 +214,7 @@ class Execution:
             return self._failed(failure.error, failed_check)
         self.replaced_bytes += view.replaced_bytes
         if view.lease is not None:
-            # Older versions must refuse this state, also if it is that of a namespace.
+            # The state records this level, also if it is that of a namespace.
             self.feature_level = max(self.feature_level, levels.KEY_LEASES)
         if view.touched:
             self.touched += sorted(view.touched)
@@ -315,9 +315,9 @@ class Execution:
 
 
 def _without_new_fields(result: TransactionResult) -> TransactionResult:
-    """The result that is stored for retries, without fields that version 0.1 does not know.
+    """The result that is stored for retries, in the format of version 0.1.
 
-    The stored results are part of the state, which must be equal on nodes of both versions.
+    The stored results are part of the state, so a further field needs a new feature level.
     """
     kept = TransactionResult()
     kept.CopyFrom(result)

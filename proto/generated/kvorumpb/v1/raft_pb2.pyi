@@ -197,6 +197,7 @@ class PeerHello(_message.Message):
     RECIPIENT_DIRECTORY_ID_FIELD_NUMBER: _builtins.int
     SUPPORTED_FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     ALLOWED_FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     sender: _builtins.int
     recipient: _builtins.int
@@ -212,9 +213,11 @@ class PeerHello(_message.Message):
     """
     supported_feature_level: _builtins.int
     """The highest feature level that the sender supports, and the highest one that its settings
-    allow the leader to set. Nodes below level 3 send neither.
+    allow the leader to set.
     """
     allowed_feature_level: _builtins.int
+    version: _builtins.str
+    """The version of the sender. If it is empty, the recipient takes it from the sender's status."""
     def __init__(
         self,
         *,
@@ -226,10 +229,11 @@ class PeerHello(_message.Message):
         recipient_directory_id: _builtins.str = ...,
         supported_feature_level: _builtins.int = ...,
         allowed_feature_level: _builtins.int = ...,
+        version: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "allowed_feature_level", b"allowed_feature_level", "cluster_id", b"cluster_id", "directory_id", b"directory_id", "recipient", b"recipient", "recipient_directory_id", b"recipient_directory_id", "sender", b"sender", "supported_feature_level", b"supported_feature_level"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "allowed_feature_level", b"allowed_feature_level", "cluster_id", b"cluster_id", "directory_id", b"directory_id", "recipient", b"recipient", "recipient_directory_id", b"recipient_directory_id", "sender", b"sender", "supported_feature_level", b"supported_feature_level", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
