@@ -15,6 +15,7 @@ import pytest
 
 from tests.support.deploy.manifests import program
 from tools.bench import cgroups
+from tools.bench.features.cases import GROUPS
 from tools.bench.scenarios import datacenter
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
@@ -92,6 +93,21 @@ async def test_peers_are_compared(command: str, peer: str, cases: list[str]) -> 
     assert all(row["per_second"] > 0 for row in rows)
     for store in ("directory", "cluster"):
         assert [r["case"] for r in rows if r["store"] == store and f"to_{peer}" in r] == cases
+
+
+@pytest.mark.timeout(300)
+async def test_features_are_compared_with_another_version_and_with_peers() -> None:
+    options = ("features", "--rounds=1", "--scale=0.01")
+    rows = await results_of(*options, "--mode=directory", "--only=^(?!start|transfer|key: .* MB)")
+    measured = {row["case"] for row in rows if row["this"] > 0}
+    assert {f"{group}: peak memory" for group in GROUPS.keys() - {"start", "transfer"}} < measured
+    assert {"SQLite", "diskcache"} < {row.get("peer") for row in rows}
+    options += ("--mode=cluster", f"--other={sys.executable}", "--no-peers", "--only=get_by$")
+    rows = {row["case"]: row for row in reversed(await results_of(*options))}
+    get_by = rows["collection: get_by"]
+    assert get_by["to_other"] == get_by["this"] / get_by["other"]
+    assert rows["basic cases"]["to_other"] == pytest.approx(get_by["to_other"], rel=0.02)
+    assert rows["three nodes: peak memory"]["other"] > 0
 
 
 @pytest.mark.timeout(300)
