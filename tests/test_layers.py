@@ -88,7 +88,6 @@ CLIENT_LAYERS = (
     "atomic",
     "transaction",
     "namespaces",
-    "calls",
     "leases",
     "sync",
     "toolkit",

@@ -2,7 +2,6 @@
 
 import subprocess
 import sys
-from importlib import import_module
 from importlib.abc import MetaPathFinder
 from importlib.metadata import version
 from io import StringIO
@@ -181,8 +180,3 @@ def test_a_table_without_columns_to_truncate_wraps_text() -> None:
     assert "…" not in out.getvalue()
     assert "1234567890" in out.getvalue()
     assert len(out.getvalue().splitlines()) > 2
-
-
-def test_copies_of_the_demo_and_the_workload_keep_their_imports() -> None:
-    assert import_module("kvorum.cli.common").console is console
-    assert callable(import_module("kvorum.cli.common.store").choose_target)

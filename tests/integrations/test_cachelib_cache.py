@@ -158,13 +158,12 @@ def test_flask_caching_ignores_an_outage_when_it_deletes() -> None:
         strict.delete_many("a")
 
 
-@pytest.mark.parametrize("names", [["prefix"], ["namespace"], ["prefix", "namespace"]])
-def test_flask_caching(names: list[str]) -> None:
+def test_flask_caching() -> None:
     app = Flask(__name__)
     app.config |= {
         "CACHE_TYPE": "kvorum.integrations.cachelib.KvorumCache",
         "CACHE_ARGS": ["memory:"],
-        "CACHE_OPTIONS": {**dict.fromkeys(names, "pages"), "call_timeout": 30},
+        "CACHE_OPTIONS": {"prefix": "pages", "call_timeout": 30},
     }
     cache = Cache(app)
     calls: list[int] = []
@@ -186,3 +185,15 @@ def test_a_third_positional_argument_is_refused() -> None:
     """Only Flask-Caching before 2.5 may pass four. `make test-lowest` runs this file with it."""
     with pytest.raises(TypeError, match="at most two positional arguments"):
         KvorumCache("memory:", 300, ["memory:"], {})
+
+
+def test_the_option_namespace_is_an_error() -> None:
+    """If it were ignored, the sessions would move to another prefix."""
+    app = Flask(__name__)
+    app.config |= {
+        "CACHE_TYPE": "kvorum.integrations.cachelib.KvorumCache",
+        "CACHE_ARGS": ["memory:"],
+        "CACHE_OPTIONS": {"namespace": "pages"},
+    }
+    with pytest.raises(TypeError, match="namespace"):
+        Cache(app)

@@ -194,7 +194,7 @@ def test_clear_deletes_one_prefix(cache: KvorumCache) -> None:
     other.set("k0", "other")
     cache.clear()
     assert cache.get_many(items) == {}
-    assert other.get("k0") == cache_at(namespace="sessions").get("k0") == "other"
+    assert other.get("k0") == cache_at(prefix="sessions").get("k0") == "other"
     assert shared_store("memory:").exists("sessions::1:k0")
     assert shared_store("memory:").exists("order:1")
 
@@ -202,10 +202,10 @@ def test_clear_deletes_one_prefix(cache: KvorumCache) -> None:
 def test_wrong_options_are_errors() -> None:
     with pytest.raises(InvalidArgument, match=r"OPTIONS.*ignore_exc"):
         cache_at(ignore_exc=True)
-    with pytest.raises(InvalidArgument, match="namespace"):
-        cache_at(namespace="a:b")
-    with pytest.raises(InvalidArgument, match="`namespace` is only the old name of `prefix`"):
-        cache_at(prefix="a", namespace="b")
+    with pytest.raises(InvalidArgument, match="prefix"):
+        cache_at(prefix="a:b")
+    with pytest.raises(InvalidArgument, match=r"OPTIONS.*namespace"):
+        cache_at(namespace="b")
 
 
 async def test_an_outage_is_an_error_after_the_timeout() -> None:

@@ -539,7 +539,7 @@ def with_schedule(**schedule: Any) -> dict[str, Any]:
         ("/srv/a", {}, {}),
         ("memory:", {}, {"W001": "another process"}),
         ("redis://localhost", {}, {"E001": "redis"}),
-        ("/srv/a", {"OPTIONS": {"prefix": "a", "namespace": "b"}}, {"E002": "the old name"}),
+        ("/srv/a", {"OPTIONS": {"namespace": "b"}}, {"E002": "unknown key 'namespace'"}),
         ("/srv/a", {"OPTIONS": {"RESULT_TTL": 5}}, {"E002": "unknown key 'RESULT_TTL'"}),
         ("/srv/a", {"OPTIONS": {"result_ttl": "5"}}, {"E002": "result_ttl must be a number"}),
         ("/srv/a", {"OPTIONS": {"max_attempts": 0}}, {"E002": "max_attempts is an int from 1"}),

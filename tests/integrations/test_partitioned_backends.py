@@ -160,9 +160,8 @@ def test_tasks_of_django_need_one_partition(store: SyncKV) -> None:
         task = import_module("tests.integrations.django_example_tasks").echo
         with pytest.raises(CrossPartition, match="the task backend"):
             task.enqueue()
-    with with_options(namespace="{tasks}"):
-        result = task.enqueue()
     with with_options(prefix="{tasks}"):
+        result = task.enqueue()
         assert task.get_result(result.id).status == "READY"
     assert store.run(used_partitions) == 1
 

@@ -352,16 +352,6 @@ async def test_a_response_can_omit_headers(store: SessionStore) -> None:
         assert "session=" in (await client.get("/")).headers["Set-Cookie"]
 
 
-@pytest.mark.parametrize("name", ["cookie", "token"])
-async def test_a_request_session_takes_its_cookie_by_both_names(
-    store: SessionStore, name: str
-) -> None:
-    token, _ = await store.create("ann")
-    session = RequestSession(store, **{name: token})
-    await session.load()
-    assert session.user == "ann"
-
-
 async def test_logs_and_reprs_contain_no_tokens(
     app: ASGIApp, store: SessionStore, caplog: pytest.LogCaptureFixture
 ) -> None:

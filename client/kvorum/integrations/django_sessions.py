@@ -23,7 +23,8 @@ from typing import Any, Final
 
 from kvorum.errors import KvorumError
 from kvorum.integrations import missing
-from kvorum.integrations.django import KvorumCache, in_thread
+from kvorum.integrations.django import KvorumCache
+from kvorum.integrations.django.cache import in_thread
 from kvorum.integrations.loaded_session import LoadedSession
 from kvorum.integrations.outage import Outage
 from kvorum.patterns.sessions import RETIRED_SECONDS

@@ -20,8 +20,7 @@ Each pattern works with every kind of store:
 
 shared/ has the code that several patterns use. sync/ has the same names for threads, and is
 generated from these modules (`make sync`). indexes.py is the documented path of `Index`.
-flag_rules.py and reindexing.py keep the pickles of released versions readable. permissions.py has
-the prefixes that a role needs for each pattern.
+permissions.py has the prefixes that a role needs for each pattern.
 
 Rules of this package:
 

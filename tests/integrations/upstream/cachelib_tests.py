@@ -19,11 +19,9 @@ numbers = count()
 @pytest.fixture(autouse=True)
 def cache_factory(request: pytest.FixtureRequest) -> None:
     def create(_: object, *, key_prefix: str = "test", **options: Any) -> KvorumCache:
-        """An empty cache. Its namespace is what other caches call a key prefix."""
-        namespace = f"{key_prefix.rstrip(':')}-{next(numbers)}"
-        cache = KvorumCache(
-            os.environ["KVORUM_TARGET"], namespace=namespace, call_timeout=30, **options
-        )
+        """An empty cache."""
+        prefix = f"{key_prefix.rstrip(':')}-{next(numbers)}"
+        cache = KvorumCache(os.environ["KVORUM_TARGET"], prefix=prefix, call_timeout=30, **options)
         cache.clear()
         return cache
 

@@ -38,7 +38,7 @@ class Waiting(KvorumBackend):
         self.clear()
 
     def clear(self) -> None:
-        self.settings = Options(namespace=secrets.token_hex(4))
+        self.settings = Options(prefix=secrets.token_hex(4))
 
     def check(self, **options: Any) -> list[Any]:
         """Check a project that follows the manual."""

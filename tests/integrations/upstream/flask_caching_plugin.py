@@ -24,7 +24,7 @@ def new_cache(**options: Any) -> KvorumCache:
     """An empty cache."""
     cache = KvorumCache(
         os.environ["KVORUM_TARGET"],
-        namespace=f"{PREFIX}{next(numbers)}",
+        prefix=f"{PREFIX}{next(numbers)}",
         call_timeout=30,
         **options,
     )

@@ -7,7 +7,6 @@ import pytest
 from kvorum.access import AccessAdmin
 from kvorum.errors import AccessChangeRefused
 from kvorum.local_cluster.processes import free_ports
-from tests.support.node.secured import secured_node
 from tests.support.node.served import config_at, serving
 
 pytestmark = pytest.mark.slow
@@ -19,11 +18,3 @@ async def test_users_need_tls(tmp_path: Path) -> None:
     async with serving(config), AccessAdmin([config.listen]) as admin:
         with pytest.raises(AccessChangeRefused, match="this node does not require TLS"):
             await admin.put_role("shop")
-
-
-async def test_all_nodes_must_know_users(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with secured_node(tmp_path) as node:
-        monkeypatch.setattr("kvorum_node.services.status.installed_version", lambda: "0.1.0")
-        async with AccessAdmin([node.address], security=node.security("administrator")) as admin:
-            with pytest.raises(AccessChangeRefused, match=r"update n1 \(0\.1\.0\)"):
-                await admin.put_role("shop")

@@ -105,7 +105,7 @@ class EditedUsers(frozenset[Any]):
         return repr(frozenset(self))
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Earlier versions can read the pickle."""
+        """A copy is a plain set."""
         return frozenset, (list(self),)
 
 

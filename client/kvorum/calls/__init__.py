@@ -1,1 +1,0 @@
-"""This package exists only because stored pickles name one of its modules."""
