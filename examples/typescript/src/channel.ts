@@ -8,7 +8,8 @@ import { type Dialer, metadataOf } from "./dialer.js";
 import { isFromNode, KvorumError, serviceError } from "./errors.js";
 import type { Leadership, TxnRequest } from "./generated/kvorumpb/v1/kv.js";
 import { pause, whyLeave } from "./health.js";
-import { type Field, fieldOf, IDLE_MS, Session, type SessionOwner } from "./session.js";
+import type { Identity } from "./identity.js";
+import { type Field, fieldOf, greetingOf, IDLE_MS, Session, type SessionOwner } from "./session.js";
 import { clearTimeout, performance, setTimeout } from "./timers.js";
 
 /** The pauses before the next session: after a failure, and if a node or a proxy has refused it. */
@@ -38,6 +39,7 @@ export interface Route {
 export interface ChannelOwner {
   readonly dialer: Dialer;
   readonly namespace: string;
+  readonly identity: Identity;
   /** Whether a single address was given, behind which there may be several nodes. */
   readonly hasOneAddress: boolean;
   /** The token of the newest call. */
@@ -74,6 +76,9 @@ export class Channel implements SessionOwner {
   /** What the node has said last on this connection, also if the session has ended since. */
   leadership?: Leadership;
   connectedAt = -Infinity;
+  /** False from each new connection until its node has shown that it belongs to the cluster. */
+  isIdentified = false;
+  private identifying?: Promise<string | undefined>;
   private client?: Client;
   private connectingTimer?: NodeJS.Timeout;
   /** When the node has last refused a write on the session, which a follower always does. */
@@ -178,6 +183,28 @@ export class Channel implements SessionOwner {
     }
   }
 
+  /**
+   * Returns why an answer must not be used. Only a stream names its cluster, and usually the session
+   * has done so before the first answer.
+   */
+  async identify(): Promise<string | undefined> {
+    const { client, owner } = this;
+    const ask = async () => {
+      const leadership = await greetingOf(this.connect(), metadataOf(owner.token));
+      if (!leadership || owner.identity.accepts(leadership, this.isGiven)) {
+        this.isIdentified = true;
+        return undefined;
+      }
+      return (
+        `${this.address} belongs to another cluster than the one that this client has used, or to ` +
+        "a new one without its data. If the cluster was installed again, connect again"
+      );
+    };
+    if (!client && !owner.identity.isKnown) return undefined;
+    this.identifying ??= ask().finally(() => (this.identifying = undefined));
+    return owner.identity.isKnown ? this.identifying : undefined;
+  }
+
   /** Ends all attempts, because another node has replaced this one as the leader. */
   abandon(): void {
     const failure = this.silence("does not answer, and another node is the leader");
@@ -205,7 +232,8 @@ export class Channel implements SessionOwner {
   }
 
   onLeadership(_: Session, leadership: Leadership): void {
-    if (this.owner.accepts(this, leadership)) {
+    this.isIdentified = this.owner.accepts(this, leadership);
+    if (this.isIdentified) {
       [this.leadership, this.refusedAt] = [leadership, -Infinity];
     } else {
       this.disconnect();
@@ -233,6 +261,10 @@ export class Channel implements SessionOwner {
     return this.state.name === "streaming" ? this.state.session : undefined;
   }
 
+  private get isReady(): boolean {
+    return this.client?.getChannel().getConnectivityState(false) === connectivityState.READY;
+  }
+
   private get mayBeService(): boolean {
     return this.isGiven && this.owner.hasOneAddress;
   }
@@ -243,15 +275,15 @@ export class Channel implements SessionOwner {
       this.connectedAt = performance.now();
       this.connectingTimer = setTimeout(() => this.stopConnecting(), OPENING_MS).unref();
     }
+    this.isIdentified &&= this.isReady;
     this.connectingTimer?.refresh(); // After a lost connection, each use lets gRPC connect again.
     return this.client;
   }
 
   /** A socket that is still connecting would keep the program running, even if it is unused. */
   private stopConnecting(): void {
-    const state = this.client?.getChannel().getConnectivityState(false);
     if (this.session || this.attempts.size) this.connectingTimer?.refresh();
-    else if (state !== connectivityState.READY) this.disconnect();
+    else if (!this.isReady) this.disconnect();
   }
 
   private openSession(): void {

@@ -1,40 +1,64 @@
-// Reads and writes one namespace. Calls can run concurrently, and each write is applied once.
-import { randomBytes } from "node:crypto";
-import { checkOptions, optionsOf } from "./arguments.js";
-import { type Call, Connection, KvorumError } from "./connection.js";
-import { DerivedCalls } from "./derived-calls.js";
+// The calls of a client for plain keys. They can run concurrently.
+import {
+  boolean,
+  CALL,
+  type CallOptions,
+  callable,
+  checkMessage,
+  defined,
+  expecting,
+  type OptionsOf,
+  options,
+  positive,
+  type Rest,
+  revisionOf,
+  text,
+} from "./arguments.js";
+import { Atomic } from "./atomic.js";
+import { refuseInBody } from "./beside.js";
+import { Connection } from "./connection.js";
 import {
   checkName,
+  decode,
   type Entry,
-  entryOf,
+  EXPIRY,
   type Expiry,
+  encode,
+  entryOf,
   expiry,
-  fromUtf8,
+  MAX_KEY_BYTES,
+  PAGING,
   type Paging,
   paging,
   prefixRange,
-  toJson,
+  tooLong,
   utf8,
+  type ValueType,
+  valueType,
 } from "./encoding.js";
 import type {
   DeepPartial,
   Record as StoredRecord,
-  Transaction,
+  Transaction as Message,
   TransactionResult,
 } from "./generated/kvorumpb/v1/command.js";
 import {
   GetRequest,
+  type GetResponse,
   KVService,
   ListRequest,
   type ListResponse,
   TxnRequest,
 } from "./generated/kvorumpb/v1/kv.js";
 import { IndexedKeys } from "./indexed-keys.js";
+import { typeOf } from "./json.js";
+import { Limits } from "./limits.js";
+import { Namespace } from "./namespace.js";
 import { complete, type Options } from "./options.js";
-import { isObject } from "./rules.js";
-import { checkArguments, isListOptions, isTimeLimit } from "./signatures.js";
+import { keyOfPrefix, keyOfRange, partitionOf, partitionOfAll } from "./partitions.js";
+import { sleep } from "./timers.js";
 import { traced } from "./tracing.js";
-import { type Turn, WriteOrder } from "./write-order.js";
+import { DEFAULT_ATTEMPTS, Transaction, untilCommitted } from "./transaction.js";
 
 /** Forbids fields that the message lacks. TypeScript itself does this only in object literals. */
 type Known<T, Message> = T extends Buffer | string | number | bigint | boolean | undefined
@@ -43,57 +67,73 @@ type Known<T, Message> = T extends Buffer | string | number | bigint | boolean |
     ? Known<Item, Message extends (infer Element)[] ? Element : never>[]
     : { [K in keyof T]: K extends keyof Message ? Known<T[K], NonNullable<Message[K]>> : never };
 
+const GET = options({ type: valueType, ...CALL.fields });
+const DELETE = options({
+  /** The revision with which the key was last written, or its text. An absent key has 0n. */
+  ifRevision: defined(revisionOf),
+  ...CALL.fields,
+});
+export const CONDITION = options({
+  ifAbsent: defined(boolean),
+  ifRevision: DELETE.fields.ifRevision,
+});
+const PUT = options({ ...EXPIRY.fields, ...GET.fields, ...CONDITION.fields });
+const SCAN = options({ prefix: defined(text), reverse: boolean, ...CALL.fields });
+const LIST = options({ ...SCAN.fields, ...PAGING.fields });
+const TXN = options({ useHeadroom: boolean, ...CALL.fields });
+const TRANSACTION = options({
+  /** How often the body may run. The default is 32. */
+  attempts: positive,
+  ...CALL.fields,
+});
+const CLOSE = options({
+  timeoutMs: expecting<number>("a number from 0", (ms) => typeof ms === "number" && ms >= 0),
+});
+const PATTERN = options({ allowEviction: boolean });
+
+type GetOptions = OptionsOf<typeof GET>;
+type PutOptions = Expiry & GetOptions;
+export type Condition = OptionsOf<typeof CONDITION>;
 /** The last page has an empty cursor. Other pages can be shorter than their limit too. */
 export type Page<T> = { entries: Entry<T>[]; cursor: string };
 /** One of the fields is required, because `list({})` is a ListRequest. */
-export type ListOptions = Paging & { prefix?: string } & (
-    | { prefix: string }
-    | { limit: number | undefined }
-    | { cursor: string | undefined }
-  );
-
-/** As in Python, "text" is the stored UTF-8 itself, without the quotation marks of JSON. */
-type ValueType = "json" | "text";
-type PutOptions = Expiry & { type?: ValueType };
-/** The revision with which the key was last written, or its text. An absent key has 0n. */
-type IfRevision = { ifRevision?: bigint | string };
-type Condition = IfRevision & { ifAbsent?: boolean };
+export type ListOptions = OptionsOf<typeof LIST> &
+  ({ prefix: string } | { limit: Paging["limit"] } | { cursor: Paging["cursor"] });
 
 /** `scan` reads this many entries at a time. */
-const SCAN_PAGE_SIZE = 1000;
+export const SCAN_PAGE_SIZE = 1000;
 
-function checksOf(key: Buffer, { ifAbsent, ifRevision }: Condition) {
+export function checksOf(key: Buffer, { ifAbsent, ifRevision }: Condition) {
   if (ifAbsent && ifRevision !== undefined)
     throw new TypeError("give either ifAbsent or ifRevision");
   if (ifAbsent) return [{ key, exists: false }];
   return ifRevision === undefined ? [] : [{ key, revision: BigInt(ifRevision) }];
 }
 
-export class Kvorum extends DerivedCalls {
+/** Whether the argument of `list` has the fields of a ListRequest, and not the options. */
+const isRequest = (given: any) =>
+  typeOf(given) === "Object" &&
+  !("prefix" in given && !ArrayBuffer.isView(given.prefix)) &&
+  !["limit", "cursor", "timeoutMs", "signal"].some((name) => name in given);
+
+export class Kvorum {
+  /** Only for the package: the timeout and the signal of a result of `within`. */
+  readonly limits?: Limits;
   /** Only for `Collection`. */
   readonly indexedKeys = new IndexedKeys();
-  private clientId?: Promise<bigint>;
-  private sequence = 0n;
-  /** The numbers of the writes that are in progress, in ascending order. */
-  private readonly pending = new Set<bigint>();
-  private readonly order = new WriteOrder();
-  /** The kind of the namespace. Undefined until a node has told it. */
-  private kind?: { isPartitioned: boolean; evicts: boolean };
-  private lookup?: Promise<void>;
-  /** The patterns that were created before `kind` was known, and whether they allow eviction. */
-  private readonly unchecked = new Map<string, boolean>();
+  /** Only for the package. */
+  readonly space: Namespace;
 
   private constructor(
     private readonly connection: Connection,
     readonly namespace: string,
   ) {
-    super();
+    this.space = new Namespace(connection, namespace);
   }
 
   /** Connect once, and share the result in the whole program. */
-  // biome-ignore lint/correctness/noUnusedFunctionParameters: `arguments` passes it on.
-  static async connect(given: Options = {}): Promise<Kvorum> {
-    const kv = Kvorum.open(...arguments);
+  static async connect(given?: Options): Promise<Kvorum> {
+    const kv = Kvorum.open(given);
     try {
       await kv.ready();
       return kv;
@@ -104,68 +144,90 @@ export class Kvorum extends DerivedCalls {
   }
 
   /** Like `connect`, but the first call connects. A program can thus start during an outage. */
-  static open(given: Options = {}): Kvorum {
-    [given = {}] = checkArguments("Kvorum", arguments);
+  static open(given?: Options): Kvorum {
     const options = complete(given);
     const kv = new Kvorum(new Connection(options), options.namespace || "default");
-    if (options.circuitBreaker) kv.connection.guard((call) => kv.probe(call));
+    if (options.circuitBreaker) kv.connection.guard((call) => kv.space.probe(call));
     return kv;
   }
 
   /** Connects if necessary. Throws if the namespace does not suit a pattern from before that. */
-  async ready(): Promise<void> {
-    checkArguments("Kvorum.ready", arguments);
-    this.connection.checkOpen();
-    if (!this.kind) {
-      const call: Call = (...given) => this.connection.call(...given);
-      await (this.lookup ??= this.lookUp(call).finally(() => (this.lookup = undefined)));
-    }
-    for (const [name, allowEviction] of this.unchecked) this.checkPattern(name, { allowEviction });
-    this.unchecked.clear();
+  async ready(...rest: Rest<CallOptions>): Promise<void> {
+    await this.within(...rest).limited(() => this.space.ready());
   }
 
   /** False until the client has connected. */
   get isPartitioned(): boolean {
-    return this.kind?.isPartitioned ?? false;
+    return this.space.partitions > 1;
   }
 
   /** False until the client has connected. */
   get evicts(): boolean {
-    return this.kind?.evicts ?? false;
+    return this.space.info?.settings?.evict ?? false;
+  }
+
+  /** The time for a call that has no `timeoutMs` of its own. */
+  get timeoutMs(): number {
+    return this.connection.timeoutMs;
+  }
+
+  /** Is aborted when `close` begins. A call that a listener starts at once can still finish. */
+  get closing(): AbortSignal {
+    return this.connection.signal;
   }
 
   /** After `timeoutMs`, the calls that have not finished throw an error with the reason CLOSED. */
-  close(options: { timeoutMs?: number }): Promise<void>;
+  close(options: OptionsOf<typeof CLOSE>): Promise<void>;
   /** Refuses new calls, lets the started ones finish, and then disconnects. It never fails. */
   close(): Promise<void>;
   // The default keeps `length` at 0. Jest and Mocha wait for a callback if a hook has a parameter.
-  close(options: unknown = undefined): Promise<void> {
-    const [given] = checkArguments(isObject(options) ? "close" : "Kvorum.close", arguments);
-    return this.connection.close(isTimeLimit(given?.timeoutMs) ? given.timeoutMs : undefined);
+  close(given: any = undefined): Promise<void> {
+    // As a hook or a listener, `close` gets the name of a signal, or the context of a test.
+    const hasOptions =
+      typeOf(given) === "Object" && Object.keys(given).some((name) => /^timeout/i.test(name));
+    return this.connection.close(hasOptions ? CLOSE(given).timeoutMs : undefined);
+  }
+
+  /** Only for patterns: returns a client whose calls share one timeout, which begins now. */
+  within(...rest: Rest<CallOptions>): Kvorum {
+    const given = CALL(...rest);
+    if (given.timeoutMs === undefined && !given.signal) return this;
+    return Object.assign(Object.create(this), { limits: new Limits(given, this.limits) });
+  }
+
+  /** Only for patterns: ends the wait for `work` at the limits of `within`. */
+  limited<T>(work: () => Promise<T>): Promise<T> {
+    this.limits?.check();
+    return this.limits ? this.limits.race(work()) : work();
+  }
+
+  /** Only for patterns: waits, within the limits of `within`. */
+  async pause(ms: number): Promise<void> {
+    const timer = new AbortController();
+    await this.limited(() => sleep(ms, undefined, timer)).finally(() => timer.abort());
   }
 
   /** Returns the stored text without parsing it. */
-  get(key: string, type: "text" | { type: "text" }): Promise<string | undefined>;
+  get(key: string, type: "text" | (GetOptions & { type: "text" })): Promise<string | undefined>;
   /** Returns the value in the given encoding. The default is "json". */
-  get<T = unknown>(key: string, type: ValueType | { type?: ValueType }): Promise<T | undefined>;
+  get<T = unknown>(key: string, type: ValueType | GetOptions): Promise<T | undefined>;
   /** Returns the value of a key, or undefined if the key is absent. */
   get<T = unknown>(key: string): Promise<T | undefined>;
   /** Returns the whole record, with its value as bytes. */
-  get(key: Buffer): Promise<StoredRecord | undefined>;
-  async get(key: string | Buffer, given?: ValueType | { type?: ValueType }): Promise<unknown> {
-    [, given] = checkArguments("Kvorum.get", arguments);
-    const options = typeof given === "string" ? { type: given } : optionsOf(given);
-    if (typeof key === "string") {
-      if (options.type !== "text") return this.getJson(key);
-      const record = await this.get(utf8(key));
-      return record && fromUtf8(record.value);
-    }
-    checkOptions(options, []);
-    const request = GetRequest.create({ namespace: this.namespace, key });
-    return traced("get", this.namespace, async () => {
-      await this.ready();
-      return (await this.connection.call(KVService.get, () => request)).record;
-    });
+  get(key: Buffer, ...rest: Rest<CallOptions>): Promise<StoredRecord | undefined>;
+  async get(key: string | Buffer, ...rest: any[]): Promise<unknown> {
+    if (ArrayBuffer.isView(key)) return (await this.within(rest[0], rest[1]).read({ key })).record;
+    const isType = typeof rest[0] === "string" && rest.length === 1;
+    const { type, ...limits } = isType ? GET({ type: rest[0] }) : GET(rest[0], rest[1]);
+    return decode((await this.within(limits).read({ key: utf8(key) })).record, type);
+  }
+
+  /** Only for the package: sends a GetRequest. */
+  async read(fields: { key: Buffer; revision?: bigint }): Promise<GetResponse> {
+    const request = GetRequest.create(fields);
+    return this.send("get", (limits) =>
+      this.space.read(KVService.get, request, (count) => partitionOf(request.key, count), limits),
+    );
   }
 
   /** Creates or replaces a record, and returns its revision. */
@@ -178,225 +240,198 @@ export class Kvorum extends DerivedCalls {
   put(key: string, value: unknown, options: PutOptions & Condition): Promise<bigint | undefined>;
   /** `bind` and the types of mocks use the last signature. */
   put(key: string, value: unknown, options?: PutOptions): Promise<bigint>;
-  async put(key: string, value: unknown, options: PutOptions & Condition = {}) {
-    [, , options = {}] = checkArguments("Kvorum.put", arguments);
-    const data = options.type === "text" ? utf8(value as string) : toJson(value);
-    const put = {
-      key: utf8(key),
-      value: data,
-      ...expiry(options, "type", "ifAbsent", "ifRevision"),
-    };
-    const result = await this.txn({ checks: checksOf(put.key, options), operations: [{ put }] });
+  async put(key: string, value: unknown, ...rest: Rest<PutOptions & Condition>) {
+    const given = PUT(...rest);
+    const put = { key: utf8(key), value: encode(value, given.type), ...expiry(given) };
+    const fields = { checks: checksOf(put.key, given), operations: [{ put }] };
+    const result = await this.txn(fields, { timeoutMs: given.timeoutMs, signal: given.signal });
     return result.succeeded ? result.revision : undefined;
   }
 
-  /** Deletes the key only if it has this revision. Returns whether it was deleted. */
-  delete(key: string, options: IfRevision): Promise<boolean>;
-  /** Returns whether the key existed. */
-  delete(key: string): Promise<boolean>;
-  async delete(name: string, options?: IfRevision): Promise<boolean> {
-    [, options] = checkArguments("Kvorum.delete", arguments);
-    const key = utf8(name);
-    const checks = checksOf(key, optionsOf(options));
-    const { succeeded, results } = await this.txn({ checks, operations: [{ delete: { key } }] });
+  /** Returns whether the key was deleted. With `ifRevision`, it must have this revision. */
+  async delete(name: string, ...rest: Rest<OptionsOf<typeof DELETE>>): Promise<boolean> {
+    const [key, { ifRevision, ...limits }] = [utf8(name), DELETE(...rest)];
+    const fields = { checks: checksOf(key, { ifRevision }), operations: [{ delete: { key } }] };
+    const { succeeded, results } = await this.txn(fields, limits);
     return succeeded && results[0].delete!.deleted;
   }
 
-  /** Returns a page of the keys with the prefix and their values, in the order of the keys. */
+  /** Deletes a key, and returns its value. Of several concurrent callers, only one gets it. */
+  async getAndDelete<T = unknown>(key: string, ...rest: Rest<GetOptions>): Promise<T | undefined> {
+    const { type, ...limits } = GET(...rest);
+    const operations = [{ delete: { key: utf8(key), returnPrevious: true } }];
+    return decode((await this.txn({ operations }, limits)).results[0].delete!.previous, type) as T;
+  }
+
+  /** Returns the entries with the prefix, or a page of them, in the order of their keys. */
   list<T = unknown>(options?: ListOptions): Promise<Page<T>>;
   /** Sends a ListRequest of the protocol, whose keys and values are bytes. */
   list<T extends DeepPartial<ListRequest>>(
     fields: T & Known<T, ListRequest>,
+    options?: CallOptions,
   ): Promise<ListResponse>;
-  async list(given: ListOptions | DeepPartial<ListRequest> = { prefix: "" }) {
-    [given = { prefix: "" }] = checkArguments("Kvorum.list", arguments);
-    if (!isListOptions(given)) {
-      const fields = given as DeepPartial<ListRequest>;
-      const request = ListRequest.create({ ...fields, namespace: this.namespace });
-      return traced("list", this.namespace, async () => {
-        await this.ready();
-        return this.connection.call(KVService.list, () => request);
-      });
+  async list(given?: any, further?: CallOptions): Promise<Page<unknown> | ListResponse> {
+    if (isRequest(given)) {
+      const request = ListRequest.create(given as ListRequest);
+      checkMessage(given, request, "the list");
+      const key = () => keyOfRange(request.range) ?? keyOfPrefix(request.prefix);
+      return this.within(further).send("list", (limits) =>
+        this.space.read(KVService.list, request, (count) => partitionOf(key(), count), limits),
+      );
     }
-    const options = given as ListOptions;
-    const prefix = utf8(options.prefix ?? "");
-    const found: ListResponse = await this.list({ prefix, ...paging(options, "prefix") });
+    const { prefix = "", timeoutMs, signal, ...others } = LIST(given, further as never);
+    const { page, isWhole } = paging(others);
+    const found = await this.list({ prefix: utf8(prefix), ...page }, { timeoutMs, signal });
+    if (isWhole && found.nextPageToken) throw tooLong();
     return { entries: found.records.map(entryOf), cursor: found.nextPageToken };
   }
 
   /**
-   * Yields all entries whose keys have the prefix, in their order. It reads one page after
-   * the other, so it can see the changes that are made meanwhile.
+   * Yields all entries whose keys have the prefix, in their order. It reads one page after the
+   * other, so it can see the changes that are made meanwhile. `timeoutMs` applies to each page.
    */
-  scan<T = unknown>(
-    options: { prefix?: string; reverse?: boolean } = {},
-  ): AsyncGenerator<Entry<T>, void> {
-    [options = {}] = checkArguments("Kvorum.scan", arguments);
-    return this.entries(options.prefix, options.reverse);
+  async *scan<T = unknown>(given?: OptionsOf<typeof SCAN>): AsyncGenerator<Entry<T>, void> {
+    const fields = { ...SCAN(given), limit: SCAN_PAGE_SIZE, cursor: "" };
+    do {
+      const page = await this.list<T>(fields);
+      yield* page.entries;
+      fields.cursor = page.cursor;
+    } while (fields.cursor);
   }
 
   /** The same as `get` with a text key. */
-  async getJson<T>(key: string): Promise<T | undefined> {
-    checkArguments("Kvorum.getJson", arguments);
-    const record = await this.get(utf8(key));
-    return record && entryOf<T>(record).value;
+  async getJson<T>(key: string, ...rest: Rest<CallOptions>): Promise<T | undefined> {
+    return decode(await this.get(utf8(key), ...rest)) as T;
   }
 
   /** The same as `put`. */
-  async putJson(key: string, value: unknown, options: Expiry = {}): Promise<bigint> {
-    [, , options] = checkArguments("Kvorum.putJson", arguments);
+  putJson(key: string, value: unknown, options?: PutOptions): Promise<bigint> {
     return this.put(key, value, options);
   }
 
+  /** Begins checks and writes that take effect together, with `commit`. */
+  atomic(): Atomic {
+    return new Atomic(this);
+  }
+
   /**
-   * Runs a transaction. If a check does not hold, `succeeded` of the result is false. A full store
-   * accepts it with `useHeadroom`, which is for writes that finish work or withdraw something.
+   * Runs the body, commits its writes, and returns its result. If something that it has read was
+   * changed meanwhile, it runs again, so it should have no other effects. It has to use the store
+   * through `txn`: other calls of this client throw, except those of caches and flags.
+   * `timeoutMs` is the time for all attempts. After the last one, the reason is CONFLICT.
    */
-  async txn<T extends DeepPartial<Transaction>>(
-    fields: T & Known<T, Transaction>,
-    options: { useHeadroom?: boolean } = {},
-  ) {
-    checkArguments("Kvorum.txn", arguments);
-    const useHeadroom = Boolean(options?.useHeadroom);
-    const transaction: DeepPartial<Transaction> = fields;
-    const request = TxnRequest.create({ namespace: this.namespace, transaction });
+  async transaction<T>(
+    body: (txn: Transaction) => T | Promise<T>,
+    given?: OptionsOf<typeof TRANSACTION>,
+  ): Promise<T> {
+    const { attempts = DEFAULT_ATTEMPTS, timeoutMs = this.timeoutMs, signal } = TRANSACTION(given);
+    const kv = this.within({ timeoutMs, signal });
+    callable(body);
+    refuseInBody(this.space);
+    await kv.ready();
+    return untilCommitted(kv, attempts, () => Transaction.attempt(kv, body));
+  }
+
+  /**
+   * Sends a Transaction of the protocol. If a check does not hold, `succeeded` of the result is
+   * false. A full store accepts it with `useHeadroom`, which is for writes that finish work.
+   */
+  async txn<T extends DeepPartial<Message>>(
+    fields: T & Known<T, Message>,
+    given?: OptionsOf<typeof TXN>,
+  ): Promise<TransactionResult> {
+    const { useHeadroom = false, ...limits } = TXN(given);
+    const transaction: DeepPartial<Message> = fields;
+    const request = TxnRequest.create({ transaction });
+    checkMessage(transaction, request.transaction, "the transaction");
     const steps = [...(transaction.operations ?? []), ...(transaction.otherwise ?? [])];
-    if (steps.some(({ deleteRange }) => deleteRange && !deleteRange.range?.end?.length)) {
-      throw new RangeError("deleteRange without an end could delete all keys: use deletePrefix");
-    }
-    for (const { add, touch, rateLimit } of steps) {
+    for (const step of steps) {
+      const { add, touch, rateLimit, deleteRange } = step;
+      if (deleteRange && !deleteRange.range?.end?.length) {
+        throw new RangeError("deleteRange without an end could delete all keys: use deletePrefix");
+      }
       if (add && add.amount == null) throw new TypeError("add needs an amount");
       if (touch && touch.ttlMs == null) throw new TypeError("touch needs ttlMs: 0n for no expiry");
       if (rateLimit?.limits?.some(({ cost, reset }) => cost == null && !reset)) {
         throw new TypeError("a rate limit needs a cost: usually 1n, or 0n to read its state");
       }
+      this.indexedKeys.check(step);
     }
-    for (const step of steps) this.indexedKeys.check(step);
     const isRead = steps.every((step) => step.get || step.list || step.getLease);
-    return traced(request.transaction!, this.namespace, async () => {
-      if (!isRead) return this.writeInOrder(request, useHeadroom);
-      await this.ready();
-      return this.send(() => request);
+    return this.within(limits).send(request.transaction!, async (limits) => {
+      if (!isRead) return this.space.write(request, useHeadroom, limits);
+      const partition = (count: number) => partitionOfAll(request.transaction!, count);
+      return (await this.space.read(KVService.txn, request, partition, limits)).result!;
     });
   }
 
   /** Deletes the keys with the prefix, up to 1,000 in each transaction. Returns their number. */
-  async deletePrefix(prefix: string): Promise<number> {
-    checkArguments("Kvorum.deletePrefix", arguments);
-    const deleteRange = { range: prefixRange(prefix), limit: 1000 };
+  async deletePrefix(prefix: string, ...rest: Rest<CallOptions>): Promise<number> {
+    const [kv, deleteRange] = [this.within(...rest), { range: prefixRange(prefix), limit: 1000 }];
     for (let count = 0; ; ) {
-      const { results } = await this.txn({ operations: [{ deleteRange }] });
+      const { results } = await kv.txn({ operations: [{ deleteRange }] });
       count += Number(results[0].deleteRange!.deleted);
       if (!results[0].deleteRange!.more) return count;
     }
   }
 
-  /** Throws if the namespace does not suit a pattern whose keys belong together. */
-  checkPattern(name: string, options: { allowEviction?: boolean } = {}): void {
-    checkArguments("Kvorum.checkPattern", arguments);
-    const allowEviction = Boolean(options?.allowEviction);
-    checkName(name);
-    if (!this.kind) this.unchecked.set(name, allowEviction && (this.unchecked.get(name) ?? true));
-    if (this.isPartitioned && !/^[^{]*\{[^}]+\}/.test(name)) {
-      throw new Error(`"${this.namespace}" has partitions, so use a hash tag: "{${name}}"`);
-    }
-    if (this.evicts && !allowEviction) {
-      throw new Error(`"${this.namespace}" evicts records, but "${name}" must not lose any`);
-    }
+  /**
+   * Lets a key expire after `ttlMs` from now, and returns whether the key exists. Its value and its
+   * revision do not change.
+   */
+  async touch(key: string, ttlMs: number, ...rest: Rest<CallOptions>): Promise<boolean> {
+    const touch = { key: utf8(key), ttlMs: positive(ttlMs) };
+    return (await this.within(...rest).txn({ operations: [{ touch }] })).results[0].touch!.touched;
   }
 
-  protected async askLeader(): Promise<unknown> {
-    await this.ready();
-    return this.probe((...given) => this.connection.call(...given));
-  }
-
-  private async *entries<T>(prefix?: string, reverse?: boolean): AsyncGenerator<Entry<T>, void> {
-    let cursor = "";
-    do {
-      const page = await this.list<T>({ prefix, reverse, cursor, limit: SCAN_PAGE_SIZE });
-      yield* page.entries;
-      cursor = page.cursor;
-    } while (cursor);
-  }
-
-  private async lookUp(call: Call): Promise<void> {
-    const ask = (linearizable: boolean) =>
-      call(KVService.getNamespaces, () => ({ name: this.namespace, linearizable }));
-    const found = await ask(true).catch((error) => {
-      if (!isRefusal(error, "INVALID_ARGUMENT")) throw error;
-      return ask(false); // Nodes of 0.2.0 do not know the field.
-    });
-    const [{ partitions, settings }] = found.namespaces;
-    this.kind ??= { isPartitioned: partitions > 1, evicts: settings?.evict ?? false };
-  }
-
-  /** Reads only the revision, which any permission in the namespace allows. */
-  private probe(call: Call): Promise<unknown> {
-    // A list needs all partitions, so one without a leader would keep the others from being used.
-    if (!this.kind || this.isPartitioned) return this.lookUp(call);
-    const range = { start: Buffer.of(0), end: Buffer.of(0) };
-    return call(KVService.list, () => ListRequest.create({ namespace: this.namespace, range }));
-  }
-
-  private async writeInOrder(request: TxnRequest, useHeadroom: boolean) {
-    const turn = this.order.begin(request.transaction!);
-    try {
-      await this.ready();
-      return await this.write(request, turn);
-    } catch (refusal) {
-      if (!useHeadroom || !isRefusal(refusal, "QUOTA_EXCEEDED")) throw refusal;
-      // The first request lacks the field, because nodes up to 0.7.0 refuse it.
-      return await this.write({ ...request, useHeadroom }, turn).catch((error) => {
-        throw isRefusal(error, "INVALID_ARGUMENT") ? refusal : error;
-      });
-    } finally {
-      this.order.end(turn);
-    }
-  }
-
-  private async write(request: TxnRequest, turn: Turn): Promise<TransactionResult> {
+  /**
+   * Returns the milliseconds until a key expires, by its TTL or its lease. The result is undefined
+   * if the key does not expire, and 0 if it is absent. The value is not transferred.
+   */
+  async ttl(name: string, ...rest: Rest<CallOptions>): Promise<number | undefined> {
+    const [kv, key] = [this.within(...rest), utf8(name)];
+    if (!name) throw new RangeError("a key cannot be empty");
+    const range = { start: key, end: Buffer.concat([key, Buffer.of(0)]) };
+    // The end of a range cannot be longer than a key.
+    const selection = key.length < MAX_KEY_BYTES ? { range } : { prefix: key };
     for (;;) {
-      const registration = (this.clientId ??= this.register());
-      const clientId = await registration;
-      // The write gets its number when it is first sent, because the cluster limits how many
-      // numbers a client has open.
-      let sequence = 0n;
-      try {
-        return await this.send(() => {
-          sequence ||= ++this.sequence;
-          // A node refuses an acknowledged write. `sequence - 1` may still be on its way.
-          const [oldest] = this.pending.add(sequence);
-          return { ...request, origin: { clientId, sequence, acknowledged: oldest - 1n } };
-        }, turn);
-      } catch (error) {
-        if (!(error instanceof KvorumError && error.reason === "CLIENT_FORGOTTEN")) throw error;
-        if (this.clientId === registration) this.clientId = undefined;
-        if (error.mayBeApplied) throw error;
-      } finally {
-        this.pending.delete(sequence);
-      }
+      const { records, nowMs } = await kv.list({ ...selection, keysOnly: true });
+      if (!records.length) return 0;
+      const [{ expireTimeMs, lease }] = records;
+      const leftMs = expireTimeMs ? Math.max(Number(expireTimeMs - nowMs), 0) : undefined;
+      if (!lease) return leftMs;
+      const operations = [{ getLease: { id: lease } }];
+      const { succeeded, results } = await kv.txn({ checks: [{ key, lease }], operations });
+      if (succeeded) return Math.min(Number(results[0].getLease!.remainingMs), leftMs ?? Infinity);
     }
   }
 
-  private async register(): Promise<bigint> {
-    let clientId = 0n;
-    try {
-      await this.connection.call(KVService.registerClient, () => {
-        clientId = randomBytes(8).readBigUInt64BE(); // Each attempt needs a new ID: see Origin.
-        return { namespace: this.namespace, clientId };
-      });
-      return clientId;
-    } catch (error) {
-      this.clientId = undefined;
-      throw error;
-    }
+  /**
+   * Throws a KvorumError unless a leader answers a read within the timeout. Any permission in the
+   * namespace allows this call. It does not test the single partitions of a namespace.
+   */
+  async ping(...rest: Rest<CallOptions>): Promise<void> {
+    const kv = this.within(...rest);
+    await kv.limited(async () => {
+      await this.space.ready();
+      await this.space.probe((method, request) => this.space.call(method, request, kv.limits));
+    });
   }
 
-  private async send(request: () => TxnRequest, turn?: Turn): Promise<TransactionResult> {
-    return (await this.connection.call(KVService.txn, request, turn)).result!;
+  /** Throws if the namespace does not suit a pattern whose keys belong together. */
+  checkPattern(name: string, given?: OptionsOf<typeof PATTERN>): void {
+    this.space.checkPattern(checkName(name), PATTERN(given).allowEviction ?? false);
   }
-}
 
-function isRefusal(error: unknown, reason: string): boolean {
-  return error instanceof KvorumError && error.reason === reason && !error.mayBeApplied;
+  private send<T>(
+    request: "get" | "list" | Message,
+    call: (limits?: Limits) => Promise<T>,
+  ): Promise<T> {
+    refuseInBody(this.space);
+    const { hasLongCalls, timeoutMs } = this.connection;
+    const needsTimer = hasLongCalls && this.limits?.end === undefined;
+    const limits = needsTimer ? new Limits({ timeoutMs }, this.limits) : this.limits;
+    limits?.check();
+    return traced(request, this.namespace, () => call(limits));
+  }
 }

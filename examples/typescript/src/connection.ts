@@ -2,39 +2,21 @@
 //
 // nodes.ts chooses the node, channel.ts makes an attempt, and transitions.ts decides what follows.
 import { randomInt } from "node:crypto";
+import { setMaxListeners } from "node:events";
 import { type MethodDefinition, type ServiceError, status } from "@grpc/grpc-js";
-import type { Channel, Outcome, Route } from "./channel.js";
+import type { Outcome, Route } from "./channel.js";
 import { CircuitBreaker } from "./circuit-breaker.js";
 import { Dialer } from "./dialer.js";
-import { isFromNode, KvorumError, refusal } from "./errors.js";
+import { clientError, isFromNode, KvorumError, serviceError } from "./errors.js";
 import type { TxnRequest } from "./generated/kvorumpb/v1/kv.js";
 import { Nodes } from "./nodes.js";
+import type { ConnectionOptions } from "./options.js";
 import { Semaphore } from "./semaphore.js";
-import { nextTurn, performance, setTimeout, sleep } from "./timers.js";
+import { MAX_TIMER_MS, nextTurn, performance, setTimeout, sleep } from "./timers.js";
 import { decide, type Event, eventOf } from "./transitions.js";
 import type { Turn } from "./write-order.js";
 
-export { KvorumError, refusal };
-
-export interface ConnectionOptions {
-  /** The `host:port` of each node, or of a service in front of them. */
-  addresses: string[];
-  namespace?: string;
-  /**
-   * The contents of PEM files. Without `ca`, the nodes need certificates of a public CA. `port` is
-   * the peer port of the nodes, which a client with a certificate uses instead of the given ports.
-   */
-  tls?: { ca?: Buffer; cert?: Buffer; key?: Buffer; port?: number };
-  /** A name in the certificates of all nodes. Set it if they do not contain the hosts. */
-  serverName?: string;
-  token?: string;
-  /** The path of a file with the token. Each call reads it, so the token can be rotated. */
-  tokenFile?: string;
-  /** The time for a call with all its retries. The default is 30 seconds. */
-  timeoutMs?: number;
-  /** After a call has timed out, further calls fail at once until the cluster answers again. */
-  circuitBreaker?: boolean;
-}
+export { KvorumError };
 
 /** A frozen node must not use up the time of the whole call. */
 const ATTEMPT_MS = 6_000;
@@ -48,18 +30,14 @@ const MAX_WAITING_SHARE = 0.8;
 /** While the nodes elect a leader, a retry waits up to this time, and looks this often. */
 const ELECTION_WAIT_MS = 2_000;
 const ELECTION_LOOK_MS = 50;
-/** A timer with a longer time would fire at once. */
-const MAX_TIMER_MS = 2 ** 31 - 1;
 
-function closed(mayBeApplied = false): KvorumError {
-  const error = refusal(status.FAILED_PRECONDITION, "the client is closed");
-  return Object.assign(error, { reason: "CLOSED", mayBeApplied });
-}
+const closed = (mayBeApplied = false) =>
+  clientError("CLOSED", "the client is closed", { mayBeApplied });
 
 /** The error of a call that was never sent, because too many calls were ahead of it. */
 function notSent(): KvorumError {
   const details = "the call was not sent, because it has waited too long for earlier calls";
-  return refusal(status.RESOURCE_EXHAUSTED, details);
+  return clientError("RESOURCE_EXHAUSTED", details, { isOutage: true });
 }
 
 /** Whether a call has failed with an error that it would have retried if it had had more time. */
@@ -68,11 +46,25 @@ const isTimeout = (error: unknown): error is KvorumError =>
 
 export type Call = <In, Out>(method: MethodDefinition<In, Out>, request: () => In) => Promise<Out>;
 
+/** What is special about one call. */
+export interface Way {
+  /** The place of a write among those to its keys. */
+  turn?: Turn;
+  /** The call may be retried for this time, if that of the client is shorter. */
+  timeoutMs?: number;
+  /** The group of a partition, to which the call goes on a stream. */
+  group?: string;
+}
+
 export class Connection {
+  readonly timeoutMs: number;
+  /** True after a call with a longer timeout. A call that waits behind such ones needs a timer. */
+  hasLongCalls = false;
+  private readonly ending = new AbortController();
   private readonly nodes: Nodes;
+  private readonly partitions = new Map<string, Nodes>();
   private readonly dialer: Dialer;
   private readonly calls = new Semaphore(MAX_CONCURRENT_CALLS);
-  private readonly timeoutMs: number;
   private breaker?: CircuitBreaker;
   private hasAnswered = false;
   /** The newest failure of the kind that calls retry, and the time of the newest retry. */
@@ -87,6 +79,12 @@ export class Connection {
     const patienceMs = Math.max(this.timeoutMs * PATIENCE_SHARE, MIN_PATIENCE_MS);
     const ms = 2 * patienceMs < ATTEMPT_MS ? patienceMs : undefined;
     this.nodes = new Nodes(options.addresses, this.dialer, options.namespace || "default", ms);
+    setMaxListeners(0, this.ending.signal);
+  }
+
+  /** Is aborted when `close` begins. */
+  get signal(): AbortSignal {
+    return this.ending.signal;
   }
 
   /** Adds a circuit breaker. Its probe is `read`, whose calls are never refused. */
@@ -104,17 +102,21 @@ export class Connection {
   async call<In, Out>(
     method: MethodDefinition<In, Out>,
     request: () => In,
-    turn?: Turn,
+    way: Way = {},
   ): Promise<Out> {
     const began = performance.now();
+    const timeoutMs = Math.max(this.timeoutMs, way.timeoutMs ?? 0);
+    this.hasLongCalls ||= timeoutMs > this.timeoutMs;
     if (this.breaker) await this.admit();
-    // Waiting needs no timer, because all calls ahead of this one have earlier deadlines.
+    // Waiting needs no timer, because the calls ahead of this one have earlier deadlines.
     return this.calls.run(async () => {
       if (this.breaker) await this.admit(); // It may have opened while this call was waiting.
-      if (performance.now() - began > this.timeoutMs * MAX_WAITING_SHARE) throw notSent();
+      if (performance.now() - began > timeoutMs * MAX_WAITING_SHARE) throw notSent();
       try {
-        return await this.send(method, request, began, turn);
+        return await this.send(method, request, began, { ...way, timeoutMs });
       } catch (error) {
+        if (!way.turn && error instanceof KvorumError)
+          Object.assign(error, { mayBeApplied: false });
         if (isTimeout(error)) void this.breaker?.onTimeout(error, began);
         throw error;
       }
@@ -128,6 +130,7 @@ export class Connection {
 
   /** Disconnects as soon as the calls in progress have ended, or ends them after `timeoutMs`. */
   close(timeoutMs = Infinity): Promise<void> {
+    this.ending.abort(closed());
     // The calls keep the program running, so this timer need not.
     if (timeoutMs <= MAX_TIMER_MS) setTimeout(() => this.disconnect(), timeoutMs).unref();
     return (this.closing ??= (async () => {
@@ -140,12 +143,11 @@ export class Connection {
 
   private disconnect(): void {
     this.isClosed = true;
-    this.nodes.close();
+    for (const nodes of [this.nodes, ...this.partitions.values()]) nodes.close();
   }
 
   /** Waits for an earlier write to the same key. Calls for other keys go on meanwhile. */
-  private async waitForTurn(turn: Turn, began: number, error?: KvorumError): Promise<void> {
-    const { timeoutMs } = this;
+  private async waitForTurn(turn: Turn, began: number, timeoutMs: number, error?: KvorumError) {
     // In an outage, the write gets the time and the error that its own attempts would have had.
     const deadline = () => {
       const share = error || this.retriedAt > began ? 1 : MAX_WAITING_SHARE;
@@ -162,36 +164,42 @@ export class Connection {
     const details = this.breaker?.refuse();
     if (!details) return;
     await nextTurn(); // A caller that retries at once must let the probe run.
-    throw Object.assign(refusal(status.UNAVAILABLE, details), { mayBeApplied: false });
+    throw clientError("UNAVAILABLE", details, { isOutage: true });
   }
 
   private async send<In, Out>(
     method: MethodDefinition<In, Out>,
     request: () => In,
     began: number,
-    turn?: Turn,
+    { turn, timeoutMs = this.timeoutMs, group }: Way = {},
   ) {
-    const end = began + this.timeoutMs;
-    this.nodes.useToken(this.dialer.readToken());
+    const end = began + timeoutMs;
+    const nodes = group ? this.nodesOf(group) : this.nodes;
+    nodes.useToken(this.dialer.readToken());
     let error: KvorumError | undefined;
     let [mayStream, lostStreams, needsHeadroom, problem] = [true, 0, false, ""];
     for (;;) {
       if (this.isClosed) throw closed(error?.mayBeApplied);
       // This check precedes `request`, because the cluster limits the open numbers of a client.
       if (turn && !turn.isNext) {
-        await this.waitForTurn(turn, began, error);
+        await this.waitForTurn(turn, began, timeoutMs, error);
         continue;
       }
-      const channel = this.nodes.choose();
+      const channel = nodes.choose();
       const ms = Math.min(ATTEMPT_MS, end - performance.now());
       const fields = needsHeadroom ? { ...request(), useHeadroom: true } : request();
       const route = channel.route(method, fields, mayStream);
-      if (turn && !turn.enter(laneOf(channel, route), !!route.stream)) {
-        await this.waitForTurn(turn, began, error);
+      if (turn && !turn.enter(laneOf(route))) {
+        await this.waitForTurn(turn, began, timeoutMs, error);
         continue;
       }
-      const outcome = await channel.attempt(method, route, ms);
+      if (turn) turn.isInDoubt = true;
+      let outcome = await channel.attempt(method, route, ms);
       turn?.exit();
+      if (!channel.isIdentified && (!outcome.failure || isFromNode(outcome.failure))) {
+        const problem = await channel.identify();
+        if (problem) outcome = { failure: serviceError(status.UNAVAILABLE, problem) };
+      }
       const { failure, by } = outcome;
       if (!failure) {
         this.hasAnswered = true;
@@ -205,6 +213,7 @@ export class Connection {
       // A registration is never in doubt, because each of its attempts has a new ID.
       const isInDoubt = error?.mayBeApplied && (origin !== undefined || event === "ENDED");
       error = new KvorumError(failure, error);
+      if (turn) turn.isInDoubt = error.mayBeApplied;
       if (error.retryMs !== undefined) this.setback = { failure, at: performance.now() };
       // The last attempt may be too short to run into the problem of the others.
       if (failure.code !== status.DEADLINE_EXCEEDED) problem = failure.message;
@@ -228,10 +237,10 @@ export class Connection {
             mayStream = false; // A node forwards only unary calls.
             continue;
           }
-          this.nodes.leave(channel);
+          nodes.leave(channel);
           break;
         case "RETRY":
-          this.nodes.leave(channel, { isOverloaded: event === "OVERLOADED" });
+          nodes.leave(channel, { isOverloaded: event === "OVERLOADED" });
           break;
         case "USE_HEADROOM":
         case "DROP_HEADROOM":
@@ -243,20 +252,25 @@ export class Connection {
       if (!this.hasAnswered && !isFromNode(failure)) {
         error.message += this.dialer.adviceOnTls(channel.address);
       }
-      if (!(await this.pause(error.retryMs ?? 100, end))) throw error;
+      if (!(await this.pause(nodes, error.retryMs ?? 100, end))) throw error;
       this.retriedAt = performance.now();
       mayStream = lostStreams < 2; // A proxy may end every stream before the answer.
     }
   }
 
+  private nodesOf(group: string): Nodes {
+    if (!this.partitions.has(group)) this.partitions.set(group, this.nodes.forGroup(group));
+    return this.partitions.get(group)!;
+  }
+
   /** Waits before a retry. Returns false at once if no time would be left for the retry. */
-  private async pause(retryMs: number, end: number): Promise<boolean> {
+  private async pause(nodes: Nodes, retryMs: number, end: number): Promise<boolean> {
     const [now, ms] = [performance.now(), retryMs + randomInt(50)];
     if (now + ms >= end) return false;
     await sleep(ms);
     // Attempts during an election would only take the time of the next leader.
     const until = now + Math.min(ELECTION_WAIT_MS, (end - now) / 2);
-    while (!this.isClosed && performance.now() < until && this.nodes.awaitsLeader()) {
+    while (!this.isClosed && performance.now() < until && nodes.awaitsLeader()) {
       await sleep(ELECTION_LOOK_MS);
     }
     return true;
@@ -264,10 +278,7 @@ export class Connection {
 }
 
 /** Returns the lane of an attempt (write-order.ts). A new object is a lane of its own. */
-function laneOf(channel: Channel, { stream }: Route): object {
-  if (!stream) return channel;
-  return stream.session.keepsOrder ? stream.session : {};
-}
+const laneOf = ({ stream }: Route): object => (stream?.session.keepsOrder ? stream.session : {});
 
 function eventOfOutcome({ failure, by }: Outcome<unknown>, usesHeadroom: boolean): Event {
   if (by !== "end") return eventOf(new KvorumError(failure!), usesHeadroom);

@@ -4,7 +4,7 @@ import { connect, isIP, type Socket } from "node:net";
 import { checkServerIdentity, connect as connectWithTls } from "node:tls";
 import { type ChannelCredentials, Client, credentials, Metadata } from "@grpc/grpc-js";
 import { Sockets } from "./abortable.js";
-import type { ConnectionOptions } from "./connection.js";
+import type { ConnectionOptions } from "./options.js";
 import { clearTimeout, performance, setTimeout } from "./timers.js";
 
 const CHANNEL_OPTIONS = {

@@ -1,18 +1,27 @@
 // Keys and values in the form that Python uses. What JavaScript would silently alter is refused.
 import { isUtf8 } from "node:buffer";
 import { createHash } from "node:crypto";
-import { checkOptions, checkText, positive } from "./arguments.js";
+import {
+  boolean,
+  checkText,
+  choice,
+  expecting,
+  type OptionsOf,
+  options,
+  positive,
+} from "./arguments.js";
 import type { KeyRange } from "./generated/kvorumpb/v1/command.js";
-import { fromJson } from "./json.js";
+import { fromJson, toJson } from "./json.js";
 
-export { checkOptions, positive } from "./arguments.js";
-export { fromJson, toJson } from "./json.js";
+export { fromJson, toJson };
 
 export type Entry<T> = { key: string; value: T; revision: bigint };
 type Stored = { key: Buffer; value: Buffer; revision: bigint };
 
-const MAX_KEY_BYTES = 8192;
+export const MAX_KEY_BYTES = 8192;
+export const MAX_PAGE_RECORDS = 10_000;
 
+/** Returns the bytes of a key or of a text value. */
 export function utf8(text: string): Buffer {
   checkText(text, "a key or a value");
   if (!text.isWellFormed()) throw new RangeError("the text contains a lone surrogate");
@@ -70,27 +79,49 @@ export function checkName(name: string): string {
 
 /** Returns the range of the keys that begin with the prefix. */
 export function prefixRange(prefix: string): KeyRange {
-  if (!prefix) throw new RangeError("an empty prefix would select all keys");
+  if (!checkText(prefix, "a prefix")) throw new RangeError("an empty prefix would select all keys");
   const end = utf8(prefix);
   end[end.length - 1]++; // UTF-8 never contains the byte 255.
   return { start: utf8(prefix), end };
 }
 
-/** A page has at most `limit` entries, 100 by default. `cursor` is that of the previous page. */
-export type Paging = { limit?: number; cursor?: string; reverse?: boolean };
+export const PAGING = options({
+  /** The size of a page. Without `limit` and `cursor`, the call returns all entries, or throws. */
+  limit: positive,
+  /** That of the previous page. `undefined` asks for the first page, of 100 entries by default. */
+  cursor: expecting<string>("text", (cursor) => cursor === null || typeof cursor === "string"),
+  reverse: boolean,
+});
+export type Paging = OptionsOf<typeof PAGING>;
 
-/** Returns the fields of a list for these options. */
-export function paging(options: Paging, ...otherOptions: string[]) {
-  const known = [...otherOptions, "limit", "cursor", "reverse"];
-  const { limit = 100, cursor, reverse } = checkOptions(options, known);
-  return { pageSize: Number(positive(limit)), pageToken: String(cursor ?? ""), reverse: !!reverse };
+/** Returns the fields of a list for these options, and whether it has to be complete. */
+export function paging(given: Paging) {
+  const isWhole = given.limit === undefined && !("cursor" in given);
+  const { limit = isWhole ? MAX_PAGE_RECORDS : 100, cursor, reverse = false } = given;
+  return { isWhole, page: { pageSize: limit, pageToken: cursor ?? "", reverse } };
 }
 
-/** Without either field, a write removes the TTL of an existing record, as in Python. */
-export type Expiry = { ttlMs?: number; keepTtl?: boolean };
+export const tooLong = () =>
+  new RangeError(
+    "the records do not fit into one page of 10,000 records and 4 MiB: use scan, or pass a limit " +
+      "and continue with the cursor",
+  );
+
+/** Without either option, a write removes the TTL of an existing record, as in Python. */
+export const EXPIRY = options({ ttlMs: positive, keepTtl: boolean });
+export type Expiry = OptionsOf<typeof EXPIRY>;
 
 /** Returns the fields of a put for these options. */
-export function expiry(options: Expiry, ...otherOptions: string[]) {
-  const { ttlMs, keepTtl } = checkOptions(options, ["ttlMs", "keepTtl", ...otherOptions]);
-  return { ttlMs: ttlMs === undefined ? 0n : positive(ttlMs), keepTtl: !!keepTtl };
+export function expiry({ ttlMs = 0, keepTtl = false }: Expiry) {
+  return { ttlMs: BigInt(ttlMs), keepTtl };
 }
+
+/** As in Python, "text" is the stored UTF-8 itself, without the quotation marks of JSON. */
+export const valueType = choice("json", "text");
+export type ValueType = Parameters<typeof valueType>[0];
+
+export const encode = (value: unknown, type?: ValueType) =>
+  type === "text" ? utf8(value as string) : toJson(value);
+
+export const decode = (record: Stored | undefined, type?: ValueType) =>
+  record && (type === "text" ? fromUtf8(record.value) : entryOf(record).value);

@@ -15,6 +15,8 @@ export class KvorumError extends Error {
   readonly metadata: Record<string, string>;
   /** False if it is certain that no attempt of the write was applied. */
   readonly mayBeApplied: boolean;
+  /** Whether the cluster has not answered in time. The same call can succeed later. */
+  readonly isOutage: boolean;
   /** The pause before the next attempt. Undefined if the client does not retry this error. */
   readonly retryMs?: number;
 
@@ -32,8 +34,10 @@ export class KvorumError extends Error {
     this.mayBeApplied = earlier?.mayBeApplied || isUnanswered || reason === "RESULT_FORGOTTEN";
     if (retryDelay) this.retryMs = Number(retryDelay.seconds) * 1000 + retryDelay.nanos / 1e6;
     if (isUnanswered) this.retryMs = 100;
+    this.isOutage = this.retryMs !== undefined;
   }
 }
+KvorumError.prototype.name = "KvorumError";
 shareBetweenBundles(KvorumError, "KvorumError");
 
 export function serviceError(code: status, details: string): ServiceError {
@@ -51,7 +55,19 @@ export function errorOfReply(error: Status): ServiceError {
 /** Other errors come from gRPC or from a proxy. */
 export const isFromNode = (failure: ServiceError) => failure.metadata.get(DETAILS).length > 0;
 
+type Details = Partial<Pick<KvorumError, "isOutage" | "mayBeApplied" | "metadata">>;
+
 /** Returns an error that the client reports in the place of a node. */
-export function refusal(code: status, details: string): KvorumError {
-  return new KvorumError(serviceError(code, details));
+export function clientError(reason: string, message: string, details: Details = {}): KvorumError {
+  const error = new KvorumError(serviceError(status.FAILED_PRECONDITION, message));
+  return Object.assign(error, { reason }, details);
 }
+
+export function aborted({ reason: cause }: AbortSignal): KvorumError {
+  const isOutage = cause?.name === "TimeoutError"; // from `AbortSignal.timeout`
+  const error = clientError("CALL_ABORTED", "the signal has aborted the call", { isOutage });
+  return Object.assign(error, { name: "AbortError", cause });
+}
+
+export const hasReason = (error: unknown, reason: string): error is KvorumError =>
+  error instanceof KvorumError && error.reason === reason;

@@ -1,9 +1,10 @@
-// The public names of the package. The other modules can still be imported, as "kvorum/client.js",
-// but only their names that are listed here are public.
+// The public names of the package.
+export type { CallOptions } from "./arguments.js";
+export type { Atomic } from "./atomic.js";
+export type { Change } from "./change.js";
 export { Kvorum, type ListOptions, type Page } from "./client.js";
-export { KvorumError } from "./connection.js";
-export { fromJson, prefixRange, toJson, utf8 } from "./conversions.js";
-export type { Entry } from "./encoding.js";
+export { type Entry, fromJson, prefixRange, toJson, utf8 } from "./encoding.js";
+export { KvorumError } from "./errors.js";
 export { expressStore, type ExpressStoreOptions } from "./express-store.js";
 export type { Options } from "./options.js";
 export { batchDelete, batchGet, BatchInterrupted, batchPut } from "./patterns/batch.js";
@@ -18,3 +19,4 @@ export { range } from "./patterns/index-values.js";
 export { page } from "./patterns/pagination.js";
 export { RateLimiter } from "./patterns/rate-limiter.js";
 export { SessionStore } from "./patterns/sessions.js";
+export type { Transaction } from "./transaction.js";

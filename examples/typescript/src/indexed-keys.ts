@@ -14,8 +14,7 @@ export class IndexedKeys {
   /** A put with `indexEntries` is never refused, even if the array is empty. */
   check({ put, add }: DeepPartial<Operation>): void {
     const key = put && !put.indexEntries && !put.keepValue ? put.key : add?.key;
-    // A key of another type fails later, with an error that names it.
-    if (!this.names.size || !(key instanceof Uint8Array || typeof key === "string")) return;
+    if (!this.names.size || !key) return;
     const [name, id, rest] = `${Buffer.from(key)}`.split(":", 3);
     if (id && rest === undefined && (put ? this.names.has(name) : this.names.get(name))) {
       throw new TypeError(

@@ -11,6 +11,7 @@ import type { Client } from "@grpc/grpc-js";
 import { Channel, type ChannelOwner } from "./channel.js";
 import type { Dialer } from "./dialer.js";
 import type { Leadership } from "./generated/kvorumpb/v1/kv.js";
+import { Identity } from "./identity.js";
 import { performance } from "./timers.js";
 
 /** The silence after which the client searches, in ticks of 100 ms. An election takes longer. */
@@ -31,17 +32,16 @@ export class Nodes implements ChannelOwner {
   private readonly given: Channel[];
   /** The channels to the members whose addresses were not given. */
   private readonly members = new Map<string, Channel>();
-  /** The newest report from a given address. It shows which cluster the program means. */
-  private cluster?: Leadership;
   /** The channel that has failed last. */
   private left?: { channel: Channel; at: number; wasLeader: boolean };
   private reviewAt = 0;
 
   constructor(
-    addresses: string[],
+    private readonly addresses: string[],
     readonly dialer: Dialer,
     readonly namespace: string,
     readonly patienceMs?: number,
+    readonly identity = new Identity(),
   ) {
     // A single address may be that of a Service, where a second connection leads to another node.
     this.hasOneAddress = addresses.length === 1;
@@ -50,6 +50,11 @@ export class Nodes implements ChannelOwner {
     this.current = this.given[randomInt(all.length)];
     // Unusable settings fail now, and not in a call.
     dialer.hangUp(dialer.dial(this.current.address));
+  }
+
+  /** Returns the nodes for the streams of a partition, which has its own leader. */
+  forGroup(group: string): Nodes {
+    return new Nodes(this.addresses, this.dialer, group, this.patienceMs, this.identity);
   }
 
   /** A session has the token with which it was opened, so a new token needs new sessions. */
@@ -101,8 +106,7 @@ export class Nodes implements ChannelOwner {
   }
 
   accepts(channel: Channel, leadership: Leadership): boolean {
-    if (channel.isGiven) this.cluster = leadership;
-    else if (!isSameCluster(this.cluster!, leadership)) {
+    if (!this.identity.accepts(leadership, channel.isGiven)) {
       if (channel === this.current) this.current = this.after(channel);
       return false;
     }
@@ -175,12 +179,4 @@ export class Nodes implements ChannelOwner {
       this.members.set(address, new Channel(address, false, this));
     }
   }
-}
-
-/** The address of a member can belong to another cluster here, such as behind a port forward. */
-function isSameCluster(known: Leadership, other: Leadership): boolean {
-  if (known.clusterId !== other.clusterId) return false;
-  // Clusters with the same members have the same ID, but not the same data directories.
-  const names = Object.keys(known.directories).filter((name) => name in other.directories);
-  return !names.length || names.some((name) => known.directories[name] === other.directories[name]);
 }

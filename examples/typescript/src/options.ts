@@ -1,24 +1,52 @@
 // The options of `Kvorum.connect`, and the environment variables that it shares with Python.
 import { readFileSync } from "node:fs";
-import { checkOptions, wrongType } from "./arguments.js";
-import type { ConnectionOptions } from "./connection.js";
+import { boolean, expecting, type OptionsOf, options, text, timeout } from "./arguments.js";
 
-export interface Options extends Partial<ConnectionOptions> {
+/** Programs pass `condition && value`, or a variable of the environment that is empty. */
+const unlessEmpty =
+  <T>(check: (value: T) => unknown) =>
+  (value: T) =>
+    value && check(value);
+const pem = unlessEmpty(expecting<Buffer>("the contents of a file as a Buffer", Buffer.isBuffer));
+
+const TLS = options({
+  /** Without it, the nodes need certificates of a public CA. */
+  ca: pem,
+  cert: pem,
+  key: pem,
+  /** The peer port of the nodes, which a client with a certificate uses instead of the given ports. */
+  port: unlessEmpty(expecting<number>("a port", (port) => /^\d+$/.test(String(port)))),
+});
+
+const OPTIONS = options({
   /** Such as "kvorum://h1:7100,h2:7100/shop". The default is the variable KVORUM_TARGET. */
-  target?: string;
-  namespace?: string;
-}
+  target: unlessEmpty(text),
+  /** The `host:port` of each node, or of a service in front of them. */
+  addresses: unlessEmpty(
+    expecting<string[]>("an array of text", (all) => Array.isArray(all) && all.every(text)),
+  ),
+  namespace: unlessEmpty(text),
+  /** The contents of PEM files. */
+  tls: unlessEmpty((tls: OptionsOf<typeof TLS>) => (tls as unknown) === true || TLS(tls)),
+  /** A name in the certificates of all nodes. Set it if they do not contain the hosts. */
+  serverName: unlessEmpty(text),
+  token: unlessEmpty(text),
+  /** The path of a file with the token. Each call reads it, so the token can be rotated. */
+  tokenFile: unlessEmpty(expecting<string>("a path", (v) => typeof v === "string" || v.href)),
+  /** The time for a call with all its retries. The default is 30 seconds. */
+  timeoutMs: timeout,
+  /** After a call has timed out, further calls fail at once until the cluster answers again. */
+  circuitBreaker: boolean,
+});
+export type Options = OptionsOf<typeof OPTIONS>;
+export type ConnectionOptions = Options & { addresses: string[] };
 
-const NAMES =
-  "target addresses namespace tls serverName token tokenFile timeoutMs circuitBreaker".split(" ");
 const DEFAULT_PORT = 7100;
 const ADDRESS = /^(\w[\w.-]*|\[[^\]]+\])(:\d+)?$/;
 
 /** Completes the options from the target and the environment, unless they have `addresses`. */
-export function complete(options: Options, env = process.env): Options & ConnectionOptions {
-  checkOptions(options, NAMES);
-  const { circuitBreaker = false } = options;
-  if (typeof circuitBreaker !== "boolean") throw wrongType("a boolean", circuitBreaker);
+export function complete(given?: Options, env = process.env): ConnectionOptions {
+  const options = OPTIONS(given);
   if (options.addresses) {
     if (options.target) throw new TypeError("give either a target or addresses");
     return { ...options, addresses: options.addresses };

@@ -220,3 +220,14 @@ export class Session {
     this.calls.clear();
   }
 }
+
+/** Returns the first message of a new session, or undefined if a proxy passes no streams. */
+export function greetingOf(client: Client, metadata: Metadata): Promise<Leadership | undefined> {
+  return new Promise((resolve) => {
+    const onLeadership = (session: Session, leadership: Leadership) => {
+      session.retire();
+      resolve(leadership);
+    };
+    new Session(client, metadata, { onLeadership, onEnd: () => resolve(undefined) });
+  });
+}

@@ -7,3 +7,5 @@ import promises from "node:timers/promises";
 export { performance } from "node:perf_hooks";
 export const { clearTimeout, setImmediate, setTimeout } = timers;
 export const { setImmediate: nextTurn, setTimeout: sleep } = promises;
+/** A timer with a longer time would fire at once. */
+export const MAX_TIMER_MS = 2 ** 31 - 1;

@@ -1,4 +1,4 @@
-// Records a span for each call, if the program has registered a tracer of OpenTelemetry.
+// Records a span for each call within a trace of OpenTelemetry. It never begins a trace.
 //
 // The instrumentation of gRPC cannot see the calls on a stream. This module needs no dependency,
 // because all copies of @opentelemetry/api 1.x share their tracers through one global object.
@@ -6,6 +6,7 @@ import { KvorumError } from "./errors.js";
 import type { Transaction } from "./generated/kvorumpb/v1/command.js";
 
 const API = Symbol.for("opentelemetry.js.api.1");
+const SPAN = Symbol.for("OpenTelemetry Context Key SPAN");
 const SUPPRESSED = Symbol.for("OpenTelemetry SDK Context Key SUPPRESS_TRACING");
 /** SpanKind.CLIENT and SpanStatusCode.ERROR. */
 const [CLIENT, ERROR] = [2, 2];
@@ -19,7 +20,7 @@ export function traced<T>(
   namespace: string,
   call: () => Promise<T>,
 ): Promise<T> {
-  const tracer = api()?.trace?.getTracer("kvorum");
+  const tracer = api()?.context?.active().getValue(SPAN) && api().trace?.getTracer("kvorum");
   if (!tracer) return call();
   const name = typeof request === "string" ? request : nameOf(request);
   const attributes = {

@@ -1,24 +1,31 @@
 // Keeps the writes to one key in the order of their calls. This module does no I/O.
 //
 // An attempt travels in a *lane*, in which the node executes calls in the order of their sending.
-// A write may be sent if the unfinished write before it, for each of its keys, is in the same lane.
+// A write may be sent if the unfinished writes before it, for each of its keys, are in the same lane.
 // Otherwise it waits. Retries follow the same rule, so the order also holds through a failover.
 //
-// A node occasionally swaps unary RPCs. They overlap only if they have the same effect on each key
-// that they share, because a round trip for each write would be too slow for a counter or a tag.
+// Only a stream is a lane, because a node occasionally swaps unary RPCs. Writes with the same effect
+// on a key need no lane, because a round trip for each would be too slow for a counter or a tag.
 import { isDeepStrictEqual } from "node:util";
 import type { Transaction } from "./generated/kvorumpb/v1/command.js";
+import { textOf } from "./partitions.js";
 
 /** An element of the list of the unfinished writes to one key. */
-type Link = { key: string; turn: Turn; effect: Effect; before?: Link; after?: Link };
+type Link = {
+  key: string;
+  turn: Turn;
+  effect: Effect;
+  before?: Link;
+  after?: Link;
+  /** Whether all writes before this one were in its lane, or had its effect, when it was sent. */
+  isInLine?: boolean;
+  isAlike?: boolean;
+};
 
 /** What a write does to a key: a put, or only adding, touching and counting toward a rate limit. */
 type Effect = object | "counts" | "other";
 
 const isSame = (one: Effect, other: Effect) => one !== "other" && isDeepStrictEqual(one, other);
-
-/** One character for each byte keeps their order. Any value of length 0 counts as empty bytes. */
-const textOf = (key: Buffer) => (key.length === 0 ? "" : Buffer.from(key).toString("latin1"));
 
 /** The place of one write among the unfinished ones. */
 export class Turn {
@@ -28,6 +35,13 @@ export class Turn {
   /** Undefined unless an attempt is in progress that other writes may follow. */
   private lane?: object;
   wake?: () => void;
+  /** Whether an attempt may have been applied. */
+  isInDoubt = false;
+
+  /** Whether an unfinished write to one of its keys has another effect. */
+  get needsLane(): boolean {
+    return this.links.some(({ before, effect }) => before && !isSame(before.effect, effect));
+  }
 
   /** Whether each write before this one is in a lane, or has ended. */
   get isNext(): boolean {
@@ -35,10 +49,13 @@ export class Turn {
   }
 
   /** Returns false if an attempt in this lane could overtake an earlier write. */
-  enter(lane: object, isStream: boolean): boolean {
-    for (const { before, effect } of this.links) {
-      if (!before) continue;
-      if (before.turn.lane !== lane || !(isStream || isSame(before.effect, effect))) return false;
+  enter(lane: object): boolean {
+    for (const link of this.links) {
+      const { before, effect } = link;
+      const isSecond = !before?.before;
+      link.isInLine = !before || (before.turn.lane === lane && (isSecond || before.isInLine));
+      link.isAlike = !before || (isSame(before.effect, effect) && (isSecond || before.isAlike));
+      if (!link.isInLine && !link.isAlike) return false;
     }
     if (this.hasRange) return true;
     this.lane = lane;
@@ -59,7 +76,7 @@ export class Turn {
 export class WriteOrder {
   private readonly newest = new Map<string, Link>();
   /** The unfinished deletions of ranges. Each one is in the lists of all keys in its range. */
-  private ranges: { turn: Turn; has(key: string): boolean }[] = [];
+  private readonly ranges = new Map<Turn, ((key: string) => boolean)[]>();
 
   begin({ operations, otherwise }: Transaction): Turn {
     const turn = new Turn();
@@ -74,7 +91,7 @@ export class WriteOrder {
         const [start, end] = [textOf(range.start), textOf(range.end)];
         const has = (key: string) => start <= key && key < end;
         for (const key of this.newest.keys()) if (has(key)) this.append(key, turn);
-        this.ranges.push({ turn, has });
+        this.ranges.set(turn, [...(this.ranges.get(turn) ?? []), has]);
         turn.hasRange = true;
       }
     }
@@ -82,7 +99,7 @@ export class WriteOrder {
   }
 
   end(turn: Turn): void {
-    if (this.ranges.length) this.ranges = this.ranges.filter((range) => range.turn !== turn);
+    this.ranges.delete(turn);
     for (const { key, before, after } of turn.links) {
       if (before) before.after = after;
       if (after) after.before = before;
@@ -94,7 +111,8 @@ export class WriteOrder {
 
   private join(key: string, turn: Turn, effect: Effect): void {
     if (!this.newest.has(key)) {
-      for (const range of this.ranges) if (range.has(key)) this.append(key, range.turn);
+      for (const [other, all] of this.ranges)
+        if (all.some((has) => has(key))) this.append(key, other);
     }
     this.append(key, turn, effect);
   }

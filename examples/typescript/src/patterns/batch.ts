@@ -1,14 +1,28 @@
 // Reads, writes or deletes many keys. A batch that fits into one transaction is atomic. A larger
 // one is divided into chunks, which are sent one after the other.
-import { type Items, listOf, pairsOf } from "../arguments.js";
+import {
+  boolean,
+  CALL,
+  checkClient,
+  type Items,
+  listOf,
+  type OptionsOf,
+  options,
+  pairsOf,
+} from "../arguments.js";
 import { shareBetweenBundles } from "../bundles.js";
 import type { Kvorum } from "../client.js";
-import { type Expiry, expiry, fromJson, toJson, utf8 } from "../encoding.js";
-import { checkArguments } from "../signatures.js";
+import { decode, EXPIRY, expiry, toJson, utf8 } from "../encoding.js";
 
 type Item = { key: Buffer; value?: Buffer };
-/** With `atomic`, a batch that is too large for one transaction fails with LIMIT_EXCEEDED. */
-type BatchOptions = { atomic?: boolean };
+
+const BATCH = options({
+  /** A batch that is too large for one transaction fails with LIMIT_EXCEEDED. */
+  atomic: boolean,
+  ...CALL.fields,
+});
+const PUT = options({ ...EXPIRY.fields, ...BATCH.fields });
+type BatchOptions = OptionsOf<typeof BATCH>;
 
 const TRANSACTION = { items: 1024, bytes: 32 << 20 };
 /** The cluster remembers the result of this many writes, which a retry needs. */
@@ -30,13 +44,14 @@ export class BatchInterrupted extends Error {
 shareBetweenBundles(BatchInterrupted, "BatchInterrupted");
 
 /** Returns the values in the order of the keys, with undefined for an absent key. */
-export async function batchGet<T>(kv: Kvorum, keys: string[], options: BatchOptions = {}) {
-  [, , options = {}] = checkArguments("batchGet", arguments);
+export async function batchGet<T>(kv: Kvorum, keys: string[], given?: BatchOptions) {
+  const { atomic, ...limits } = BATCH(given);
+  kv = checkClient(kv).within(limits);
   const items = listOf(keys, "key").map((key) => ({ key: utf8(key) }));
   const values: (T | undefined)[] = [];
-  for (const chunk of chunks(items, options)) {
+  for (const chunk of chunks(items, atomic)) {
     const { results } = await kv.txn({ operations: chunk.map((get) => ({ get })) });
-    values.push(...results.map(({ get }) => get?.record && fromJson<T>(get.record.value)));
+    values.push(...results.map(({ get }) => decode(get!.record) as T | undefined));
   }
   return values;
 }
@@ -45,19 +60,19 @@ export async function batchGet<T>(kv: Kvorum, keys: string[], options: BatchOpti
 export async function batchPut(
   kv: Kvorum,
   items: Items,
-  options: BatchOptions & Expiry = {},
+  given?: OptionsOf<typeof PUT>,
 ): Promise<void> {
-  [, , options = {}] = checkArguments("batchPut", arguments);
+  const { atomic, ttlMs, keepTtl, ...limits } = PUT(given);
   const pairs = pairsOf(items);
-  const ttl = expiry(options, "atomic");
+  const ttl = expiry({ ttlMs, keepTtl });
   const puts = pairs.map(([key, value]) => ({ key: utf8(key), value: toJson(value), ...ttl }));
-  await write(kv, "put", chunks(puts, options));
+  await write(checkClient(kv).within(limits), "put", chunks(puts, atomic));
 }
 
-export async function batchDelete(kv: Kvorum, keys: string[], options: BatchOptions = {}) {
-  [, , options = {}] = checkArguments("batchDelete", arguments);
+export async function batchDelete(kv: Kvorum, keys: string[], given?: BatchOptions) {
+  const { atomic, ...limits } = BATCH(given);
   const items = [...new Set(listOf(keys ?? [], "key"))].map((key) => ({ key: utf8(key) }));
-  await write(kv, "delete", chunks(items, options));
+  await write(checkClient(kv).within(limits), "delete", chunks(items, atomic));
 }
 
 async function write(kv: Kvorum, kind: "put" | "delete", all: Item[][]): Promise<void> {
@@ -75,7 +90,7 @@ async function write(kv: Kvorum, kind: "put" | "delete", all: Item[][]): Promise
   }
 }
 
-function chunks<T extends Item>(items: T[], { atomic }: BatchOptions): T[][] {
+function chunks<T extends Item>(items: T[], atomic?: boolean): T[][] {
   const transactions = divide(items, TRANSACTION);
   if (transactions.length <= 1) return transactions;
   return atomic ? [items] : divide(items, CHUNK);

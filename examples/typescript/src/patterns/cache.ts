@@ -1,13 +1,32 @@
 // A cache with tags. After an invalidation, no program gets a value that was computed before it.
-import { checkText, listOf, positive, warn } from "../arguments.js";
-import type { Kvorum } from "../client.js";
-import { below, fromJson, sha256, toJson } from "../encoding.js";
 import {
+  CALL,
+  type CallOptions,
+  callable,
+  checkClient,
+  checkText,
+  choice,
+  listOf,
+  type OptionsOf,
+  options,
+  positive,
+  type Rest,
+  required,
+  warn,
+} from "../arguments.js";
+import { outsideTransaction } from "../beside.js";
+import { type Change, include } from "../change.js";
+import type { Kvorum } from "../client.js";
+import { below, fromJson, prefixRange, sha256, toJson } from "../encoding.js";
+import { hasReason, KvorumError } from "../errors.js";
+import {
+  type DeepPartial,
   type Record as StoredRecord,
+  type Transaction,
   TransactionResult,
 } from "../generated/kvorumpb/v1/command.js";
-import { checkArguments } from "../signatures.js";
-import { sleep } from "../timers.js";
+import { typeOf } from "../json.js";
+import { performance, sleep } from "../timers.js";
 import { type Generation, Inputs } from "./cache-inputs.js";
 import {
   capturedTags,
@@ -17,6 +36,7 @@ import {
   FORMAT,
   MAX_METADATA_BYTES,
 } from "./cache-metadata.js";
+import { breakerOf, isAway } from "./cache-outage.js";
 import { type Flight, Flights, moment, type Result } from "./flights.js";
 
 /** Generations by the keys of their records. */
@@ -52,6 +72,15 @@ const MAX_TAGS = 500;
 const ELSEWHERE = "the cached calls within them use another client or partition";
 const TOO_MANY = `they have over ${MAX_TAGS} tags or 4 KiB of them, with the inherited ones`;
 
+const OPTIONS = options({
+  ttlMs: required(positive),
+  /** The longest `ttlMs`, one day by default. */
+  maxTtlMs: positive,
+  /** With "compute", `getOrCompute` does without a store that is unavailable, full or closed. */
+  onUnavailable: choice("throw", "compute"),
+});
+const SET = options({ ttlMs: positive, ...CALL.fields });
+
 /** All Cache objects of a client share their flights, because each request may create one. */
 const FLIGHTS = new WeakMap<Kvorum, Flights>();
 
@@ -59,6 +88,16 @@ const FLIGHTS = new WeakMap<Kvorum, Flights>();
 export function storedTag(tag: string): string {
   const size = JSON.stringify(checkText(tag, "a tag")).replace(/[^ -~]/g, "\\u0000").length;
   return size <= MAX_TAG_BYTES ? tag : sha256(tag).toString("hex");
+}
+
+const namesOf = (tags: string[]) => [...new Set(listOf(tags, "tag").map(storedTag))];
+
+const send = (kv: Kvorum, fields: DeepPartial<Transaction>, useHeadroom = false) =>
+  outsideTransaction(() => kv.txn(fields, { useHeadroom }));
+
+/** With this name of the error, the next waiting caller computes (flights.ts). */
+function leave(): never {
+  throw new DOMException("the caller has left", "AbortError");
 }
 
 const tagKey = (cache: string, tag: string) => below(`cache:${cache}:t:`, tag);
@@ -79,20 +118,19 @@ export class Cache<T> {
   /** For each ID, the other keys on which its entry depended. A wrong guess costs a round trip. */
   private readonly dependencies = new Map<string, string[]>();
   private readonly flights: Flights;
+  private readonly computesInOutage: boolean;
 
-  /** `maxTtlMs` is the longest `ttlMs`, one day by default. */
   constructor(
     private readonly kv: Kvorum,
     private readonly name: string,
-    options: { ttlMs: number; maxTtlMs?: number },
+    given: OptionsOf<typeof OPTIONS>,
   ) {
-    checkArguments("new Cache", arguments);
-    const { ttlMs, maxTtlMs = MIN_TAG_MS } = options;
-    kv.checkPattern(name, { allowEviction: true });
+    const { ttlMs, maxTtlMs = MIN_TAG_MS, onUnavailable } = OPTIONS(given);
+    checkClient(kv).checkPattern(name, { allowEviction: true });
+    this.computesInOutage = onUnavailable === "compute";
     if (ttlMs > maxTtlMs) throw new RangeError("ttlMs is longer than maxTtlMs");
     this.ttlMs = positive(ttlMs);
-    positive(Math.max(maxTtlMs, MIN_TAG_MS));
-    this.maxTtlMs = Number(maxTtlMs);
+    this.maxTtlMs = maxTtlMs;
     this.leaseMs = positive(Math.min(30_000, maxTtlMs));
     this.flights = FLIGHTS.get(kv) ?? new Flights();
     FLIGHTS.set(kv, this.flights);
@@ -107,9 +145,8 @@ export class Cache<T> {
     return this.kv.evicts || ttlMs > MIN_TAG_MS;
   }
 
-  async get(id: string): Promise<T | undefined> {
-    checkArguments("Cache.get", arguments);
-    const seen = await this.read(id);
+  async get(id: string, ...rest: Rest<CallOptions>): Promise<T | undefined> {
+    const seen = await this.read(this.kv.within(...rest), id);
     return seen.data && this.use(seen, Inputs.around());
   }
 
@@ -117,18 +154,47 @@ export class Cache<T> {
    * If several callers miss the entry, one of them computes it, and the others wait. Those in the
    * same process get a copy of its value. If `compute` throws, one of them computes again, and the
    * others share that outcome. An entry that lacks one of the tags counts as missing. The new
-   * entry also gets the tags of the cached values that `compute` uses.
+   * entry also gets the tags of the cached values that `compute` uses. A timeout ends the wait
+   * for the store and for others, but not for the caller's own computation.
    */
-  async getOrCompute(id: string, tags: string[], compute: () => T | Promise<T>): Promise<T> {
-    checkArguments("Cache.getOrCompute", arguments);
-    const names = [...new Set(listOf(tags, "tag").map(storedTag))];
-    const seen = await this.read(id, names);
-    if (seen.data) return this.use(seen, Inputs.around());
-    const name = JSON.stringify([this.name, id, names.toSorted()]);
-    this.flights.endWithoutLease(name, seen.storeRevision, seen.lease?.revision);
-    return this.flights.share(name, seen.began, (flight) =>
-      this.obtain(id, names, compute, seen, flight),
-    );
+  async getOrCompute(
+    id: string,
+    tags: string[],
+    compute: () => T | Promise<T>,
+    options?: CallOptions,
+  ): Promise<T> {
+    const [kv, names] = [this.kv.within(options), namesOf(tags)];
+    const breaker = this.computesInOutage ? breakerOf(this.kv, this.name) : undefined;
+    const began = performance.now();
+    checkText(id, "an ID");
+    callable(compute);
+    let own: Promise<T> | undefined;
+    const run = () => (own = (async () => outsideTransaction(compute))());
+    let hasLeft = false;
+    try {
+      if (!breaker?.refuse()) {
+        const seen = await this.read(kv, id, names);
+        breaker?.onAnswer();
+        if (seen.data) return this.use(seen, Inputs.around());
+        const name = JSON.stringify([this.name, id, names.toSorted()]);
+        this.flights.endWithoutLease(name, seen.storeRevision, seen.lease?.revision);
+        // The flight serves other callers too, so it has no limits.
+        const work = (flight: Flight) =>
+          this.obtain(id, names, () => (hasLeft ? leave() : run()), seen, flight);
+        return await kv.limited(() =>
+          outsideTransaction(() => this.flights.share(name, seen.began, work)),
+        );
+      }
+    } catch (error) {
+      hasLeft = true;
+      const isOutage = error instanceof KvorumError && error.isOutage;
+      if (!((own && isOutage && kv.limits) || (breaker && isAway(error)))) throw error;
+      if (isOutage) void breaker?.onTimeout(error, began);
+    }
+    // The tags of this value are unknown, so no entry may be derived from it.
+    const around = Inputs.around();
+    if (around) around.isOutdated = true;
+    return own ?? run();
   }
 
   /**
@@ -140,19 +206,21 @@ export class Cache<T> {
     id: string,
     value: T,
     tags: string[] = [],
-    options: { ttlMs?: number } = {},
+    given?: OptionsOf<typeof SET>,
   ): Promise<boolean> {
-    [, , tags = [], options] = checkArguments("Cache.set", arguments);
-    const [data, ttlMs] = [toJson(value), this.ttlOf(options?.ttlMs)];
+    const { ttlMs: ms = Number(this.ttlMs), ...limits } = SET(given);
+    // A longer entry could outlive an invalidation.
+    if (ms > this.maxTtlMs) throw new RangeError("ttlMs is longer than the maxTtlMs of the cache");
+    const [kv, data, ttlMs] = [this.kv.within(limits), toJson(value), BigInt(ms)];
     const [entry, lease] = [this.key("e", id), this.key("l", id)];
-    const names = [...new Set(listOf(tags, "tag").map(storedTag))];
+    const names = namesOf(tags);
     const keys = names.map((tag) => this.key("t", tag));
-    const read = keys.length ? await this.capture(keys, ttlMs) : TransactionResult.create();
+    const read = keys.length ? await this.capture(kv, keys, ttlMs) : TransactionResult.create();
     const generations = this.generations(this.own(names), recordsOf(read));
     Inputs.around()?.add(this.kv, generations);
     const { checks, operations } = this.putEntry(entry, data, generations, read, ttlMs);
     this.remember(id, keys.map(String));
-    const { succeeded } = await this.kv.txn({
+    const { succeeded } = await send(kv, {
       // A tag that was invalidated and has expired since the read has the revision 0 again.
       checks: this.kv.evicts ? checks : keys.map((key) => ({ key, unchangedSince: read.revision })),
       operations: [...operations, { delete: { key: lease } }],
@@ -162,26 +230,40 @@ export class Cache<T> {
   }
 
   /** Returns whether the entry existed. The result of a running computation will not be stored. */
-  async delete(id: string): Promise<boolean> {
-    checkArguments("Cache.delete", arguments);
+  async delete(id: string, ...rest: Rest<CallOptions>): Promise<boolean> {
     const operations = [this.key("e", id), this.key("l", id)].map((key) => ({ delete: { key } }));
-    return (await this.kv.txn({ operations })).results[0].delete!.deleted;
+    return (await send(this.kv.within(...rest), { operations })).results[0].delete!.deleted;
+  }
+
+  /** Deletes all entries, 1,000 at a time. Running computations will not be stored. */
+  async clear(options?: CallOptions): Promise<void> {
+    // Without the records of the tags, invalid entries would become valid.
+    const prefixes = ["l", "e", "f"].map((kind) => `cache:${this.name}:${kind}:`);
+    const kv = this.kv.within(options);
+    for (const prefix of prefixes) await outsideTransaction(() => kv.deletePrefix(prefix));
+    // A computation that has begun in the meantime may have read another, old entry.
+    const operations = prefixes.map((prefix) => ({ deleteRange: { range: prefixRange(prefix) } }));
+    await send(kv, { operations }).catch((error) => {
+      if (!hasReason(error, "RANGE_TOO_LARGE")) throw error;
+    });
   }
 
   /** Invalidates the entries that have one of the tags. */
-  invalidate(...tags: string[]): Promise<void>;
+  invalidate(...tags: string[] | [...string[], CallOptions]): Promise<void>;
   /** Invalidates the entries that have the tag. */
   invalidate(tag: string): Promise<void>;
-  async invalidate(...tags: string[]): Promise<void> {
-    if (tags.length) tags = checkArguments("Cache.invalidate", tags);
-    const names = new Set(tags.filter((tag) => typeof tag === "string").map(storedTag));
-    const puts = [...names].map((tag) => this.putTag(this.key("t", tag)));
-    while (puts.length) {
-      await this.kv.txn(
-        { operations: puts.splice(0, TAGS_PER_TRANSACTION) },
-        { useHeadroom: true },
-      );
-    }
+  async invalidate(...tags: any[]): Promise<void> {
+    const isElement = tags.length === 3 && (typeof tags[1] === "number" || tags[2] instanceof Set);
+    const isOptions = tags.length > 1 && typeOf(tags.at(-1)) === "Object";
+    const kv = this.kv.within(...(tags.splice(isElement ? 1 : isOptions ? -1 : tags.length) as []));
+    const puts = namesOf(tags).map((tag) => this.putTag(this.key("t", tag)));
+    while (puts.length) await send(kv, { operations: puts.splice(0, TAGS_PER_TRANSACTION) }, true);
+  }
+
+  /** Invalidates the tags with the commit of `change`. */
+  invalidateIn(change: Change, ...tags: string[]): void {
+    const operations = namesOf(tags).map((tag) => this.putTag(this.key("t", tag)));
+    include(change, this.kv, { operations });
   }
 
   /** Waits for the computation of another process, or computes the value. `seen` is a miss. */
@@ -198,7 +280,7 @@ export class Cache<T> {
       flight.inputs.add(this.kv, this.generations(this.own(tags), records));
       return flight.compute(compute, Number(this.leaseMs));
     };
-    for (const awaited = new Set<bigint>(); !seen.data; seen = await this.read(id, tags)) {
+    for (const awaited = new Set<bigint>(); !seen.data; seen = await this.read(this.kv, id, tags)) {
       if (seen.lease) {
         // If no value can be stored, the processes must not compute one after another.
         if (awaited.add(seen.lease.revision).size > MAX_FUTILE_WAITS) {
@@ -269,7 +351,7 @@ export class Cache<T> {
       });
       return succeeded;
     } catch (error) {
-      if ((error as { reason?: string }).reason !== "CROSS_PARTITION") throw error;
+      if (!hasReason(error, "CROSS_PARTITION")) throw error;
       return this.refuse(ELSEWHERE);
     }
   }
@@ -321,13 +403,13 @@ export class Cache<T> {
    * Reads an entry, and the records that decide whether it is valid. With `tags`, it reads all that
    * a computation needs. Only the entry names all these records, so a wrong guess reads again.
    */
-  private async read(id: string, tags?: string[]): Promise<Seen> {
+  private async read(kv: Kvorum, id: string, tags?: string[]): Promise<Seen> {
     const [entryKey, leaseKey] = [`${this.key("e", id)}`, `${this.key("l", id)}`];
     const own = tags ? [leaseKey, ...tags.map((tag) => `${this.key("t", tag)}`)] : [];
     for (let needed = this.dependencies.get(id) ?? []; ; ) {
       const began = moment();
       const keys = [...new Set([entryKey, ...own, ...needed])];
-      const result = await this.kv.txn(reading(keys.map((key) => Buffer.from(key))));
+      const result = await send(kv, reading(keys.map((key) => Buffer.from(key))));
       const records = new Map(recordsOf(result).map((record, i) => [keys[i], record]));
       const [entry, lease] = [records.get(entryKey), records.get(leaseKey)];
       const miss = {
@@ -372,15 +454,15 @@ export class Cache<T> {
   }
 
   /** Reads the tags, and creates the records that a new entry needs. */
-  private async capture(keys: Buffer[], ttlMs: bigint): Promise<TransactionResult> {
-    await this.kv.ready();
-    if (!this.needsRecords(ttlMs)) return this.kv.txn(reading(keys));
+  private async capture(kv: Kvorum, keys: Buffer[], ttlMs: bigint): Promise<TransactionResult> {
+    await kv.ready();
+    if (!this.needsRecords(ttlMs)) return send(kv, reading(keys));
     if (this.recorded.size > REMEMBERED_TAGS) this.recorded.clear();
     let absent = keys.filter((key) => !this.recorded.has(`${key}`));
     for (const key of absent) this.recorded.add(`${key}`);
     for (;;) {
       const otherwise = absent.length ? reading(keys).operations : [];
-      const read = await this.kv.txn({ ...this.creating(keys, absent), otherwise });
+      const read = await send(kv, { ...this.creating(keys, absent), otherwise });
       const records = recordsOf(read);
       absent = keys.filter((_, i) => !records[i]);
       if (!absent.length) return read;
@@ -417,14 +499,6 @@ export class Cache<T> {
     ];
     const fits = metadata.length <= MAX_METADATA_BYTES && all.length <= MAX_TAGS;
     return { checks, operations, fits };
-  }
-
-  /** Returns the TTL of one entry. A longer one than `maxTtlMs` could outlive an invalidation. */
-  private ttlOf(ms = NaN): bigint {
-    if (!Number.isSafeInteger(ms) || ms <= 0) return this.ttlMs;
-    if (ms <= this.maxTtlMs) return BigInt(ms);
-    warn(`Cache.set shortens "options.ttlMs" to the maxTtlMs of the cache "${this.name}"`);
-    return BigInt(Math.floor(this.maxTtlMs));
   }
 
   private putTag(key: Buffer) {

@@ -2,8 +2,8 @@
 // docs/patterns/protocol.md has its format and its rules.
 import { isDeepStrictEqual } from "node:util";
 import type { Kvorum } from "../client.js";
-import { KvorumError } from "../connection.js";
 import { checkName, entryOf, fromJson, prefixRange, toJson, utf8 } from "../encoding.js";
+import { KvorumError } from "../errors.js";
 import type { IndexEntry, Record as StoredRecord } from "../generated/kvorumpb/v1/command.js";
 import { typeOf } from "../json.js";
 import { performance } from "../timers.js";

@@ -1,63 +1,108 @@
 // Records with secondary indexes. Each write and search checks the version of the catalog.
 import { isDeepStrictEqual } from "node:util";
-import { warn } from "../arguments.js";
-import type { Kvorum } from "../client.js";
-import { KvorumError } from "../connection.js";
+import {
+  boolean,
+  CALL,
+  type CallOptions,
+  callable,
+  checkClient,
+  expecting,
+  listOf,
+  type OptionsOf,
+  options,
+  type Rest,
+  revisionOf,
+} from "../arguments.js";
+import { outsideTransaction } from "../beside.js";
+import { type Change, conflict, include } from "../change.js";
+import { CONDITION, checksOf, type Kvorum, SCAN_PAGE_SIZE } from "../client.js";
 import {
   below,
+  EXPIRY,
+  type Expiry,
   entryOf,
   escapePart,
-  type Expiry,
   expiry,
   fromJson,
-  type Paging,
+  MAX_PAGE_RECORDS,
+  PAGING,
   paging,
   serializable,
   toJson,
+  tooLong,
   unescapePart,
   utf8,
 } from "../encoding.js";
+import { clientError, hasReason } from "../errors.js";
 import type { IndexEntry } from "../generated/kvorumpb/v1/command.js";
 import { typeOf } from "../json.js";
-import { checkArguments } from "../signatures.js";
 import { performance } from "../timers.js";
+import {
+  checkTransaction,
+  DEFAULT_ATTEMPTS,
+  type Transaction,
+  untilCommitted,
+} from "../transaction.js";
 import { Catalog, CatalogChanged, catalogKey, isRecord } from "./catalog.js";
 import { checkReserved, RESERVED } from "./collection-names.js";
 import { type FieldIndex, hasNull, type Index, type Indexes } from "./index-definitions.js";
 import {
   checkComparable,
+  checkSearch,
+  checkValue,
   distinct,
-  ExplicitRange,
   type IndexRange,
   type IndexValue,
   indexValue,
 } from "./index-values.js";
+import { inTurn } from "./turns.js";
 
 export { type FieldIndex, type Index, type IndexRange, type IndexValue, indexValue };
 
 /** Matches a time in an index value, whether it was a Date or text. */
 const TIME = /\d{4}-?\d\d-?\d\dT\d\d/;
 
-const MAX_PAGE_RECORDS = 10_000;
 /** How long a search takes part in the check of an older index (index-gaps.ts). */
 const CHECK_MS = 10_000;
 
-/**
- * Text is a cursor. A call with neither a limit nor the option `cursor` asks for all records.
- * With `cursor: undefined`, it asks for the first page.
- */
-function pageOf(given: Paging | string | null, range?: IndexRange & Paging) {
-  const options: Paging = { ...range, ...(typeof given === "string" ? { cursor: given } : given) };
-  const isWhole = options.limit === undefined && !("cursor" in options);
-  if (isWhole) options.limit = MAX_PAGE_RECORDS;
-  return { isWhole, page: paging(options, ...(range ? ["start", "end", "prefix"] : [])) };
+/** The catalog checks the fields and the types. */
+const INDEX = options({
+  fields: () => {},
+  types: () => {},
+  unique: boolean,
+  ignoreCase: boolean,
+  values: callable,
+});
+const checkIndexes = expecting<object>(
+  "an object with the indexes",
+  (all) => typeOf(all) === "Object",
+);
+const CREATE = options({ ttlMs: EXPIRY.fields.ttlMs, ...CALL.fields });
+const PUT = options({ ...EXPIRY.fields, ...CONDITION.fields, ...CALL.fields });
+const UPDATE = options({ default: toJson, ...CALL.fields });
+const SEARCH = options({ ...PAGING.fields, ...CALL.fields });
+const SCAN = options({ reverse: boolean, ...CALL.fields });
+
+type PutOptions = OptionsOf<typeof PUT>;
+/** Text is a cursor. */
+type Search = OptionsOf<typeof SEARCH> | string;
+type Wanted = IndexValue | IndexRange;
+type Found<T> = { id: string; value: T; revision: bigint };
+type Put = { key: Buffer; value: Buffer; indexEntries: IndexEntry[]; metadata?: Buffer };
+
+function ignoreChange(error: unknown): void {
+  if (!(error instanceof CatalogChanged)) throw error;
 }
 
-const tooLong = () =>
-  new RangeError(
-    "the records do not fit into one page of 10,000 records and 4 MiB: pass a limit, and continue " +
-      "with the cursor",
-  );
+function oldNode(): never {
+  const message = "a node of the cluster is older than this client: upgrade all nodes first";
+  throw clientError("INVALID_ARGUMENT", message);
+}
+
+function explainOldNode(error: Error): never {
+  if (error.message.includes("a field that this version does not know")) oldNode();
+  throw error;
+}
 
 export class Collection<T> {
   private constructor(
@@ -70,10 +115,12 @@ export class Collection<T> {
 
   /** Writes also maintain the indexes on fields that other programs have added to the catalog. */
   static async open<T>(kv: Kvorum, name: string, indexes: Indexes<T>) {
-    checkArguments("Collection.open", arguments);
-    kv.checkPattern(name);
-    await checkReserved(kv, name);
-    const catalog = await Catalog.read(kv, name, indexes);
+    checkClient(kv).checkPattern(name);
+    for (const index of Object.values(checkIndexes(indexes))) INDEX(index);
+    const catalog = await outsideTransaction(async () => {
+      await checkReserved(kv, name);
+      return Catalog.read(kv, name, indexes);
+    });
     // With a reserved name, the other pattern must still be able to put its keys.
     for (const { values } of RESERVED.has(name) ? [] : Object.values(indexes)) {
       kv.indexedKeys.declare(name, Boolean(values));
@@ -84,82 +131,126 @@ export class Collection<T> {
   /**
    * Writes a record, or fails with the reason UNIQUE_VIOLATION. Throws a TypeError if this program
    * cannot compute an index of the catalog, or if one of its unique indexes is not enforced yet.
-   * Returns false if the record does not have the given `revision`. An absent record has 0n.
+   * Returns false if `ifAbsent` or `ifRevision` does not hold.
    */
-  async put(id: string, record: T, revision?: bigint, options: Expiry = {}): Promise<boolean> {
-    [, , revision, options = {}] = checkArguments("Collection.put", arguments);
-    const key = utf8(`${this.name}:${escapePart(id)}`);
-    const [value, ttl] = [toJson(record), expiry(options)];
-    for (let catalog = this.catalog, isFresh = false; ; isFresh = true) {
-      if (isFresh) catalog = this.catalog = await Catalog.read(this.kv, this.name, this.indexes);
-      try {
-        const indexEntries = await this.entries(catalog, key, record, value);
-        const checks = [{ key: catalogKey(this.name), revision: catalog.revision }];
-        if (revision !== undefined) checks.push({ key, revision });
-        const { succeeded, failedCheck } = await this.kv
-          .txn({ checks, operations: [{ put: { key, value, indexEntries, ...ttl } }] })
-          .catch(async (error) => {
-            if (error instanceof KvorumError && error.reason === "UNIQUE_VIOLATION") {
-              await catalog.removeIfNew(error.metadata.index.slice(this.name.length + 1));
-            }
-            throw error;
-          });
-        if (succeeded || failedCheck) return succeeded;
-      } catch (error) {
-        // A write is refused only because of a version that it has read itself.
-        const isStale = error instanceof CatalogChanged || (error instanceof TypeError && !isFresh);
-        if (!isStale) throw error;
-      }
+  put(id: string, record: T, options?: PutOptions): Promise<boolean>;
+  /** The same with `ifRevision`. An absent record has the revision 0n. */
+  put(id: string, record: T, revision: bigint, options?: PutOptions): Promise<boolean>;
+  async put(id: string, record: T, ...rest: any[]): Promise<boolean> {
+    const hasRevision = rest.length > 0 && typeOf(rest[0]) !== "Object";
+    if (hasRevision && rest[0] === undefined) {
+      throw new TypeError(
+        "the revision is undefined, so the write would have no condition: use update, or " +
+          "`old?.revision ?? 0n`. Without a condition, write put(id, record, options)",
+      );
     }
+    const given = hasRevision
+      ? { ...PUT(rest[1]), ifRevision: revisionOf(rest[0]) }
+      : PUT(rest[0], rest[1]);
+    const { ifAbsent, ifRevision, timeoutMs, signal } = given;
+    const [kv, put] = [this.kv.within({ timeoutMs, signal }), this.putOf(id, record, given)];
+    return (await this.write(kv, put, record, checksOf(put.key, { ifAbsent, ifRevision })))
+      .succeeded;
   }
 
-  async get(id: string) {
-    checkArguments("Collection.get", arguments);
-    const record = await this.kv.get(below(`${this.name}:`, id));
+  /** Writes a new record. Fails with the reason CONFLICT if the ID exists. */
+  async create(id: string, record: T, given?: OptionsOf<typeof CREATE>): Promise<void> {
+    if (await this.put(id, record, { ...CREATE(given), ifAbsent: true })) return;
+    throw conflict(`${this.keyOf(id)}`);
+  }
+
+  /**
+   * Replaces a record by the result of `change`, which runs again if another client was faster. The
+   * TTL stays. Returns the new record, or undefined if there is none, and no `default` to change.
+   */
+  async update(
+    id: string,
+    change: (old: T) => T,
+    given?: CallOptions & { default?: T },
+  ): Promise<Found<T> | undefined> {
+    const { default: absent, timeoutMs = this.kv.timeoutMs, signal } = UPDATE(given);
+    const [kv, key] = [this.kv.within({ timeoutMs, signal }), this.keyOf(id)];
+    callable(change);
+    const attempt = async () => {
+      const old = await kv.get(key);
+      if (!old && absent === undefined) return { value: undefined };
+      const value = change(old ? this.entry(old).value : fromJson(toJson(absent)));
+      if (value === undefined) throw new TypeError("the function of update must return the record");
+      const put = { ...this.putOf(id, value, { keepTtl: !!old }), metadata: old?.metadata };
+      const checks = [{ key, revision: old?.revision ?? 0n }];
+      const { succeeded, revision } = await this.write(kv, put, value, checks);
+      return succeeded ? { value: serializable({ id, value, revision }) } : conflict(`${key}`);
+    };
+    return inTurn(kv, `${key}`, () =>
+      untilCommitted<Found<T> | undefined>(kv, DEFAULT_ATTEMPTS, attempt),
+    );
+  }
+
+  /** Writes a record with the commit of `change`, which can then throw the errors of `put`. */
+  putTo(change: Change, id: string, record: T, options?: Expiry): void {
+    const put = this.putOf(id, record, EXPIRY(options));
+    const stored = this.readBack(record, put.value);
+    let used: Catalog<T> | undefined;
+    include(change, this.kv, {
+      operations: [{ put }],
+      guard: async (kv) => {
+        used = await kv.limited(() => this.index(put, stored, used));
+        return { key: catalogKey(this.name), revision: used.revision };
+      },
+    });
+  }
+
+  deleteFrom(change: Change, id: string): void {
+    include(change, this.kv, { operations: [{ delete: { key: this.keyOf(id) } }] });
+  }
+
+  /** Reads a record in a transaction. If it changes before the commit, the body runs again. */
+  async getFrom(txn: Transaction, id: string): Promise<Found<T> | undefined> {
+    include(checkTransaction(txn), this.kv, {});
+    const record = await txn.get(this.keyOf(id));
     return record && this.entry(record);
   }
 
-  async delete(id: string): Promise<void> {
-    checkArguments("Collection.delete", arguments);
-    await this.kv.txn({ operations: [{ delete: { key: below(`${this.name}:`, id) } }] });
+  async get(id: string, ...rest: Rest<CallOptions>): Promise<Found<T> | undefined> {
+    const record = await this.kv.get(this.keyOf(id), ...rest);
+    return record && this.entry(record);
+  }
+
+  /** Returns what `get` returns for each ID. It reads up to 1,024 different ones at one revision. */
+  async getMany(ids: string[], options?: CallOptions): Promise<(Found<T> | undefined)[]> {
+    const [kv, all] = [this.kv.within(options), listOf(ids, "ID")];
+    const wanted = [...new Set(all)];
+    const operations = wanted.map((id) => ({ get: { key: this.keyOf(id) } }));
+    const { results } = all.length ? await kv.txn({ operations }) : { results: [] };
+    const records = new Map(results.map(({ get }, i) => [wanted[i], get!.record]));
+    return all.map((id) => records.get(id)).map((record) => record && this.entry(record));
+  }
+
+  async delete(id: string, ...rest: Rest<CallOptions>): Promise<void> {
+    await this.kv.within(...rest).txn({ operations: [{ delete: { key: this.keyOf(id) } }] });
   }
 
   /** Returns the record with this value of a unique index. The value may come from a request. */
-  async getBy(name: string, value: IndexValue) {
-    checkArguments("Collection.getBy", arguments);
+  async getBy(name: string, value: IndexValue, ...rest: Rest<CallOptions>) {
+    checkValue(value);
     if (!this.declaredIndex(name).unique)
       throw new Error(`the index "${name}" is not unique: use findBy`);
     if (hasNull(value)) throw new TypeError("a value with null is not unique: use findBy");
-    return (await this.findBy(name, value)).entries.at(0);
+    return (await this.find(name, value, CALL(...rest))).entries.at(0);
   }
 
-  /** Like `find`, but never selects a range, so the value may come from a request. */
-  async findBy(name: string, value: IndexValue, options: Paging | string = {}) {
-    [, , options = {}] = checkArguments("Collection.findBy", arguments);
-    return this.find(name, value, options);
+  /** Like `find`, but refuses a range. */
+  async findBy(name: string, value: IndexValue, options?: Search) {
+    return this.find(name, checkValue(value), options);
   }
 
   /**
    * Returns each record with a value or in a `range()` once, in the order of the index. Without
    * `limit` and `cursor`, it returns all of them, or throws. Only the last page has an empty cursor.
-   * Any other object is a range too, with a warning. Pass values from requests to `findBy`.
    */
-  async find(
-    name: string,
-    wanted: IndexValue | (IndexRange & Paging),
-    options: Paging | string = {},
-  ) {
-    [, , options = {}] = checkArguments("Collection.find", arguments);
-    this.declaredIndex(name);
-    const given = typeOf(wanted) === "Object" ? (wanted as IndexRange & Paging) : undefined;
-    if (given && !(given instanceof ExplicitRange)) {
-      warn(
-        `find("${name}") takes a plain object as a range, so JSON from a request can select the ` +
-          "records of others: use getBy or findBy for a value, and range({ ... }) for a range",
-      );
-    }
-    const { page, isWhole } = pageOf(options, given);
-    const [found, { index, range }] = await this.search(name, wanted, page);
+  async find(name: string, wanted: Wanted, options?: Search) {
+    const { kv, page, isWhole } = this.pageOf(options);
+    const [found, { index, range }] = await this.search(kv, name, wanted, page);
     if (isWhole && found.nextPageToken) throw tooLong();
     // Without a declared type, only the result can show that a time was compared with text.
     if (range && !page.pageToken) {
@@ -171,12 +262,11 @@ export class Collection<T> {
   }
 
   /** Returns all records or a page of them, like `find`, in the order of their keys. */
-  async list(options: Paging | string = {}) {
-    [options = {}] = checkArguments("Collection.list", arguments);
-    const { page, isWhole } = pageOf(options);
+  async list(options?: Search) {
+    const { kv, page, isWhole } = this.pageOf(options);
     const records = [];
     for (;;) {
-      const found = await this.kv.list({ prefix: utf8(`${this.name}:`), ...page });
+      const found = await kv.list({ prefix: utf8(`${this.name}:`), ...page });
       records.push(...found.records.filter((one) => isRecord(this.name, one)));
       const cursor = (page.pageToken = found.nextPageToken);
       const hasReachedBytes = cursor && found.records.length < page.pageSize;
@@ -185,20 +275,111 @@ export class Collection<T> {
     }
   }
 
+  /** Yields all records, one page after the other. `timeoutMs` applies to each page. */
+  scan(options?: OptionsOf<typeof SCAN>): AsyncGenerator<Found<T>, void>;
+  /** Yields what `find` returns. No record appears twice, even if the loop changes its field. */
+  scan(
+    name: string,
+    wanted: Wanted,
+    options?: OptionsOf<typeof SCAN>,
+  ): AsyncGenerator<Found<T>, void>;
+  async *scan(...given: any[]) {
+    const [name, wanted] = given;
+    const hasIndex = typeof name === "string" || given.length > 1;
+    const next = { ...SCAN(given[hasIndex ? 2 : 0]), limit: SCAN_PAGE_SIZE, cursor: "" };
+    const seen = new Set<string>();
+    do {
+      const { entries, cursor } = await (hasIndex
+        ? this.find(name, wanted, next)
+        : this.list(next));
+      yield* entries.filter(({ id }) => !hasIndex || (!seen.has(id) && seen.add(id)));
+      next.cursor = cursor;
+    } while (next.cursor);
+  }
+
+  /** Counts all records. No values are transferred. */
+  count(options?: CallOptions): Promise<number>;
+  /** Counts the records that `find` returns. */
+  count(name: string, wanted: Wanted, options?: CallOptions): Promise<number>;
+  async count(...given: any[]): Promise<number> {
+    if (typeof given[0] === "string" || given.length > 1) {
+      const fields = { pageSize: 1, keysOnly: true, count: true };
+      return Number(
+        (await this.search(this.kv.within(given[2]), given[0], given[1], fields))[0].count,
+      );
+    }
+    const [kv, prefix] = [this.kv.within(given[0]), utf8(`${this.name}:`)];
+    const request = { prefix, countCollection: true, snapshot: true, pageSize: MAX_PAGE_RECORDS };
+    for (let [count, pageToken] = [0, ""]; ; ) {
+      const page = await kv.list({ ...request, pageToken }).catch(explainOldNode);
+      count += Number(page.count);
+      if (!(pageToken = page.nextPageToken)) return count;
+    }
+  }
+
+  private pageOf(options?: Search) {
+    const { timeoutMs, signal, ...given } = SEARCH(
+      typeof options === "string" ? { cursor: options } : options,
+    );
+    return { kv: this.kv.within({ timeoutMs, signal }), ...paging(given) };
+  }
+
+  private keyOf(id: string): Buffer {
+    return below(`${this.name}:`, id);
+  }
+
+  private putOf(id: string, record: T, ttl: Expiry): Put {
+    const key = utf8(`${this.name}:${escapePart(id)}`);
+    return { key, value: toJson(record), indexEntries: [], ...expiry(ttl) };
+  }
+
+  /** Returns the result, in which only one of `checks` can have failed. */
+  private async write(kv: Kvorum, put: Put, record: T, checks: ReturnType<typeof checksOf>) {
+    const stored = this.readBack(record, put.value);
+    for (let catalog: Catalog<T> | undefined; ; ) {
+      catalog = await kv.limited(() => this.index(put, stored, catalog));
+      const guard = { key: catalogKey(this.name), revision: catalog.revision };
+      try {
+        const result = await kv.txn({ checks: [guard, ...checks], operations: [{ put }] });
+        if (result.succeeded || result.failedCheck) return result;
+      } catch (error) {
+        if (!hasReason(error, "UNIQUE_VIOLATION")) throw error;
+        const removing = catalog.removeIfNew(error.metadata.index.slice(this.name.length + 1));
+        await removing.then(() => Promise.reject(error), ignoreChange);
+      }
+    }
+  }
+
+  /** Gives a put its entries, and returns their version of the catalog, which is not `outdated`. */
+  private async index(put: Put, record: T, outdated?: Catalog<T>): Promise<Catalog<T>> {
+    for (let isFresh = this.catalog === outdated; ; isFresh = true) {
+      const catalog = isFresh ? await this.readCatalog() : this.catalog;
+      try {
+        put.indexEntries = await catalog.entries(record);
+        if (this.timesIn(put.indexEntries, catalog).length) await this.checkTimes(put.key, catalog);
+        return catalog;
+      } catch (error) {
+        // A write is refused only because of a version that it has read itself.
+        if (isFresh || !(error instanceof TypeError)) ignoreChange(error);
+      }
+    }
+  }
+
+  private async readCatalog(): Promise<Catalog<T>> {
+    return (this.catalog = await Catalog.read(this.kv, this.name, this.indexes));
+  }
+
   /** Throws unless this program has declared the index. */
   private declaredIndex(name: string) {
     if (Object.hasOwn(this.indexes, name)) return this.indexes[name];
     throw new Error(`"${this.name}" has no index "${name}"`);
   }
 
-  /** Reads a page and the catalog at the same time. Throws if the page may lack a record. */
-  private async search(
-    name: string,
-    wanted: IndexValue | IndexRange,
-    options: ReturnType<typeof paging>,
-  ) {
-    const start = catalogKey(this.name);
-    const range = { start, end: Buffer.concat([start, utf8("\0")]) };
+  /** Reads a page and the catalog in one call. Throws if the page may lack a record. */
+  private async search(kv: Kvorum, name: string, wanted: Wanted, options: { pageSize: number }) {
+    this.declaredIndex(name);
+    checkSearch(wanted);
+    const companionKey = catalogKey(this.name);
     const end = performance.now() + CHECK_MS;
     let looked: bigint | undefined;
     for (;;) {
@@ -207,22 +388,19 @@ export class Collection<T> {
         index = this.catalog.select(name, wanted);
       } catch {
         // A search is refused only because of a version that it has read itself.
-        this.catalog = await Catalog.read(this.kv, this.name, this.indexes);
-        index = this.catalog.select(name, wanted);
+        index = (await kv.limited(() => this.readCatalog())).select(name, wanted);
       }
       const [before, known] = [this.catalog, this.catalog.revision];
       // An index has no earlier revisions. So its witness is read at the same time, and if that
       // gives another revision, it must have no gap both before and after the page.
       const looks = before.maySelectGap(name, index) && before.isChecked(name) && looked !== known;
       const look = looks ? before.lookForGaps(name, index).catch(() => undefined) : undefined;
-      const read = this.kv.list({ index: { ...index, distinct: !index.value }, ...options });
-      let [page, listed] = await Promise.all([read, this.kv.list({ range })]);
-      if (listed.revision < page.revision) listed = await this.kv.list({ range });
-      const [record] = listed.records;
-      if (record?.revision !== this.catalog.revision) {
-        this.catalog = record
-          ? new Catalog(this.kv, this.name, this.indexes, record)
-          : await Catalog.read(this.kv, this.name, this.indexes);
+      const selection = { ...index, distinct: !index.value, companionKey };
+      const page = await kv.list({ index: selection, ...options }).catch(explainOldNode);
+      const record = page.companion ?? oldNode();
+      if (!record.revision) await kv.limited(() => this.readCatalog());
+      else if (record.revision !== this.catalog.revision) {
+        this.catalog = new Catalog(this.kv, this.name, this.indexes, record);
       }
       // A page that was merged from partitions has the revision -1.
       const catalog = this.catalog;
@@ -230,19 +408,27 @@ export class Collection<T> {
       if (page.revision < 0 ? revision !== known : revision > page.revision) continue;
       const isCurrent = isDeepStrictEqual(index, this.catalog.select(name, wanted));
       if (!isCurrent) continue;
-      const [found, early] = [[page, index] as const, revision === known ? await look : undefined];
+      const [found, early] = [
+        [page, index] as const,
+        look && revision === known ? await kv.limited(() => look) : undefined,
+      ];
       if (!catalog.maySelectGap(name, index) || early === page.revision) return found;
       if (catalog.isChecked(name)) {
         const hasLooked = looked === revision || (early !== undefined && early < page.revision);
-        if ((await catalog.lookForGaps(name, index)) === page.revision || hasLooked) return found;
+        if (
+          (await kv.limited(() => catalog.lookForGaps(name, index))) === page.revision ||
+          hasLooked
+        )
+          return found;
         looked = revision;
-      } else if (!(await catalog.checkGaps(name, page.revision, end))) {
+      } else if (!(await kv.limited(() => catalog.checkGaps(name, page.revision, end)))) {
         return found;
       }
     }
   }
 
-  private async entries(catalog: Catalog<T>, key: Buffer, record: T, value: Buffer) {
+  /** Returns the record as other programs read it. */
+  private readBack(record: T, value: Buffer): T {
     const readBack = fromJson<T>(value);
     for (const { values } of Object.values(this.indexes)) {
       const [given, stored] = [record, readBack].map((one) => values?.(one) ?? []);
@@ -253,9 +439,7 @@ export class Collection<T> {
         );
       }
     }
-    const entries = await catalog.entries(readBack);
-    if (this.timesIn(entries, catalog).length) await this.checkTimes(key, catalog);
-    return entries;
+    return readBack;
   }
 
   /** Returns the entries with a time that functions compute. */

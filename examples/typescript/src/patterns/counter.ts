@@ -1,9 +1,32 @@
 // An exact counter of 64 bits.
-import { integer, positive } from "../arguments.js";
+import {
+  CALL,
+  type CallOptions,
+  checkClient,
+  checkText,
+  defined,
+  int64,
+  integer,
+  type OptionsOf,
+  options,
+  positive,
+  type Rest,
+} from "../arguments.js";
+import { BOUNDS, boundsOf, type Change, include, type Part } from "../change.js";
 import type { Kvorum } from "../client.js";
-import { KvorumError } from "../connection.js";
 import { below, checkName, utf8 } from "../encoding.js";
-import { checkArguments } from "../signatures.js";
+import { hasReason } from "../errors.js";
+import { checkTransaction, type Transaction } from "../transaction.js";
+
+const OPTIONS = options({
+  /** Each ID has its own count. */
+  of: defined((id: string) => checkText(id, "an ID")),
+  ttlMs: positive,
+});
+const ADD = options({ ...BOUNDS.fields, ...CALL.fields });
+type Bounds = OptionsOf<typeof BOUNDS>;
+
+const countOf = (record?: { value: Buffer }) => BigInt(record?.value.toString() ?? 0);
 
 function exact(count: bigint): number {
   if (Number.isSafeInteger(Number(count))) return Number(count);
@@ -17,57 +40,66 @@ export class Counter {
   constructor(
     private readonly kv: Kvorum,
     name: string,
-    options: { of?: string; ttlMs?: number } = {},
+    given?: OptionsOf<typeof OPTIONS>,
   ) {
-    checkArguments("new Counter", arguments);
-    const { of, ttlMs } = options;
+    checkClient(kv);
+    const { of, ttlMs = 0 } = OPTIONS(given);
     const key = `counter:${checkName(name)}`;
     this.key = of === undefined ? utf8(key) : below(`${key}:`, of);
-    this.ttlMs = ttlMs === undefined ? 0n : positive(ttlMs);
+    this.ttlMs = BigInt(ttlMs);
   }
 
   /**
    * Returns the new count, or fails with the reason OUT_OF_BOUNDS. In both cases, a counter that
    * exists without a TTL gets `ttlMs`.
    */
-  async add(amount = 1n, options: { min?: bigint; max?: bigint } = {}): Promise<bigint> {
-    [amount = 1n, options = {}] = checkArguments("Counter.add", arguments);
-    const { min, max } = options;
-    const { key, ttlMs } = this;
-    const operations = [{ add: { key, amount: amount ?? 0n, min, max, ttlMs } }];
-    const { results } = await this.kv.txn({ operations }).catch(async (error) => {
-      const isRefused = error instanceof KvorumError && error.reason === "OUT_OF_BOUNDS";
-      if (ttlMs && isRefused && !error.metadata.has_ttl) await this.ensureTtl();
+  async add(amount = 1n, ...rest: Rest<OptionsOf<typeof ADD>>): Promise<bigint> {
+    const { min, max, ...limits } = ADD(...rest);
+    const [kv, { operations, after }] = [this.kv.within(limits), this.adding(amount, { min, max })];
+    const { results } = await kv.txn({ operations }).catch(async (error) => {
+      await after(kv, undefined, error);
       throw error;
     });
-    const { value, hasTtl } = results[0].add!;
-    if (ttlMs && !hasTtl) await this.ensureTtl();
-    return value;
+    await after(kv, results[0]);
+    return results[0].add!.value;
   }
 
-  async get(): Promise<bigint> {
-    checkArguments("Counter.get", arguments);
-    return BigInt((await this.kv.get(this.key))?.value.toString() ?? 0);
+  async get(...rest: Rest<CallOptions>): Promise<bigint> {
+    return countOf(await this.kv.get(this.key, ...rest));
   }
 
   /** Like `add`, but with numbers, which JSON has. A sum beyond 2^53 is stored, and then throws. */
-  async addNumber(amount = 1, options: { min?: number; max?: number } = {}): Promise<number> {
-    [amount = 1, options = {}] = checkArguments("Counter.addNumber", arguments);
-    const [min, max] = [options.min, options.max].map((n) => (n === undefined ? n : integer(n)));
-    return exact(await this.add(integer(amount), { min, max }));
+  async addNumber(amount = 1, ...rest: Rest<OptionsOf<typeof ADD>>): Promise<number> {
+    return exact(await this.add(integer(amount), ...rest));
   }
 
   /** Like `get`, but returns a number. Throws for a count beyond 2^53. */
-  async getNumber(): Promise<number> {
-    checkArguments("Counter.getNumber", arguments);
-    return exact(await this.get());
+  async getNumber(...rest: Rest<CallOptions>): Promise<number> {
+    return exact(await this.get(...rest));
   }
 
-  /** An error must not hide the outcome of the addition. The next addition tries again. */
-  private async ensureTtl(): Promise<void> {
-    const record = await this.kv.get(this.key).catch(() => undefined);
-    if (!record || record.expireTimeMs) return;
-    const touch = { key: this.key, ttlMs: this.ttlMs };
-    await this.kv.txn({ operations: [{ touch }] }).catch(() => {});
+  /** Adds with the commit. If the count would leave its bounds, the whole commit fails. */
+  addTo(change: Change, amount: number | bigint = 1, bounds?: Bounds): void {
+    include(change, this.kv, this.adding(amount, BOUNDS(bounds)));
+  }
+
+  /** Reads the count before `addTo`. If it changes before the commit, the body runs again. */
+  async getFrom(txn: Transaction): Promise<number> {
+    include(checkTransaction(txn), this.kv, {});
+    return exact(countOf(await txn.get(this.key)));
+  }
+
+  private adding(amount: number | bigint, bounds: Bounds) {
+    const { key, ttlMs } = this;
+    const after: Part["after"] = async (kv, result, error) => {
+      const isRefused = hasReason(error, "OUT_OF_BOUNDS") && !error.metadata.has_ttl;
+      if (!ttlMs || (result ? result.add!.hasTtl : !isRefused)) return;
+      // An error must not hide the outcome of the addition. The next addition tries again.
+      const record = await kv.get(key).catch(() => undefined);
+      if (!record || record.expireTimeMs) return;
+      await kv.txn({ operations: [{ touch: { key, ttlMs } }] }).catch(() => {});
+    };
+    const add = { key, amount: int64(amount), ttlMs, ...boundsOf(bounds) };
+    return { operations: [{ add }], after };
   }
 }

@@ -1,8 +1,17 @@
 // Values that expire by the clock of the cluster.
-import { positive } from "../arguments.js";
+import {
+  type CallOptions,
+  checkClient,
+  type OptionsOf,
+  options,
+  positive,
+  type Rest,
+  required,
+} from "../arguments.js";
 import type { Kvorum } from "../client.js";
-import { below, checkName, escapePart, fromJson, toJson, utf8 } from "../encoding.js";
-import { checkArguments } from "../signatures.js";
+import { below, checkName, decode, escapePart, toJson, utf8 } from "../encoding.js";
+
+const OPTIONS = options({ ttlMs: required(positive) });
 
 export class Expiring<T> {
   private readonly prefix: string;
@@ -11,35 +20,38 @@ export class Expiring<T> {
   constructor(
     private readonly kv: Kvorum,
     name: string,
-    options: { ttlMs: number },
+    given: OptionsOf<typeof OPTIONS>,
   ) {
-    checkArguments("new Expiring", arguments);
+    checkClient(kv);
     this.prefix = `expiring:${checkName(name)}:`;
-    this.ttlMs = positive(options.ttlMs);
+    this.ttlMs = BigInt(OPTIONS(given).ttlMs);
   }
 
-  async put(id: string, value: T): Promise<void> {
-    checkArguments("Expiring.put", arguments);
-    const key = utf8(this.prefix + escapePart(id));
-    await this.kv.txn({ operations: [{ put: { key, value: toJson(value), ttlMs: this.ttlMs } }] });
+  async put(id: string, value: T, ...rest: Rest<CallOptions>): Promise<void> {
+    const put = {
+      key: utf8(this.prefix + escapePart(id)),
+      value: toJson(value),
+      ttlMs: this.ttlMs,
+    };
+    await this.kv.within(...rest).txn({ operations: [{ put }] });
   }
 
-  async get(id: string): Promise<T | undefined> {
-    checkArguments("Expiring.get", arguments);
-    const record = await this.kv.get(below(this.prefix, id));
-    return record && fromJson<T>(record.value);
+  async get(id: string, ...rest: Rest<CallOptions>): Promise<T | undefined> {
+    return decode(await this.kv.get(below(this.prefix, id), ...rest)) as T;
+  }
+
+  /** Returns the value, and deletes it. Of several concurrent callers, only one gets it. */
+  async getAndDelete(id: string, ...rest: Rest<CallOptions>): Promise<T | undefined> {
+    return this.kv.within(...rest).getAndDelete(`${below(this.prefix, id)}`);
   }
 
   /** Returns whether the value existed. */
-  async delete(id: string): Promise<boolean> {
-    checkArguments("Expiring.delete", arguments);
-    return this.kv.delete(below(this.prefix, id).toString());
+  async delete(id: string, ...rest: Rest<CallOptions>): Promise<boolean> {
+    return this.kv.within(...rest).delete(`${below(this.prefix, id)}`);
   }
 
   /** Restarts the TTL. Returns false if the value is absent. */
-  async touch(id: string): Promise<boolean> {
-    checkArguments("Expiring.touch", arguments);
-    const touch = { key: below(this.prefix, id), ttlMs: this.ttlMs };
-    return (await this.kv.txn({ operations: [{ touch }] })).results[0].touch!.touched;
+  async touch(id: string, ...rest: Rest<CallOptions>): Promise<boolean> {
+    return this.kv.touch(`${below(this.prefix, id)}`, Number(this.ttlMs), ...rest);
   }
 }

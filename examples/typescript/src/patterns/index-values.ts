@@ -1,7 +1,8 @@
 // The values of index entries, whose bytes have the order of the values.
+import { defined, expecting, options } from "../arguments.js";
 import { shareBetweenBundles } from "../bundles.js";
 import { prefixRange, utf8 } from "../encoding.js";
-import { checkArguments } from "../signatures.js";
+import { typeOf } from "../json.js";
 
 export type Part = string | number | bigint | boolean | Date;
 /** An array stands for a tuple of Python. Each part but the first can be null. */
@@ -17,10 +18,22 @@ export type IndexRange = {
 export class ExplicitRange {}
 shareBetweenBundles(ExplicitRange, "ExplicitRange");
 
+/** JSON from a request can contain an object, which must not select a range. */
+export const checkValue = expecting<IndexValue>("a value of the index", (value) =>
+  ["Array", "BigInt", "Boolean", "Date", "Number", "String"].includes(typeOf(value)),
+);
+const checkBound = (bound: IndexValue) => bound === null || checkValue(bound);
+const BOUNDS = options({ start: checkBound, end: checkBound, prefix: defined(checkValue) });
+
 /** Returns a range for `Collection.find`. Without bounds, it selects the whole index. */
 export function range(bounds: IndexRange = {}): IndexRange {
-  [bounds = {}] = checkArguments("range", arguments);
-  return Object.assign(new ExplicitRange(), bounds);
+  return Object.assign(new ExplicitRange(), BOUNDS(bounds) as IndexRange);
+}
+
+export function checkSearch(wanted: IndexValue | IndexRange): void {
+  if (wanted instanceof ExplicitRange) return;
+  if (typeOf(wanted) !== "Object") return void checkValue(wanted as IndexValue);
+  throw new TypeError("expected a value of the index, not Object: for a range, use range({ ... })");
 }
 
 export const RFC_3339 = /^(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.(\d+))?(Z|[+-]\d\d:\d\d)$/;
