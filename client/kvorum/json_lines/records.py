@@ -57,7 +57,7 @@ class Partition(NamedTuple):
         return self.is_foreign(record.key) or local_unique_index(record) is not None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # Not frozen, because an import creates each record several times.
 class Record:
     """A key, the bytes of its value, and the data that is stored with them."""
 

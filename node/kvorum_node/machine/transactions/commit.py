@@ -5,7 +5,7 @@ Each change of a record also changes the following data, which only this module 
     history   an event for each changed key, and in KEYS the record before the change, so that
               earlier revisions can be read. The current record is only in DATA, and moves to KEYS
               when it is replaced
-    indexes   the index entries of the old record are deleted, and those of the new record are added
+    indexes   the entries that only the old record has are deleted, and the new ones are added
     expiry    the same for the row with the expiry time of the record
     leases    the same for the row that attaches the key to its lease (leases.py)
 
@@ -14,8 +14,9 @@ exchange their values. An expired record that is still stored is deleted as expi
 transaction writes its key or takes its unique index entry.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import filterfalse
 from typing import Final
 
 from kvorum_node.machine import records
@@ -25,7 +26,7 @@ from kvorum_node.machine.transactions.leases import commit_leases
 from kvorum_node.machine.transactions.transaction_view import OperationFailed, TransactionView
 from kvorum_node.storage import layout
 from kvorum_node.storage.layout import EventKind, ExpiryKind
-from kvorumpb.v1.command_pb2 import IndexEntry, OperationError
+from kvorumpb.v1.command_pb2 import IndexEntry, OperationError, Record
 
 # Looking up a member of an Enum takes as long as creating an event.
 _PUT: Final = EventKind.PUT
@@ -106,10 +107,8 @@ def commit(view: TransactionView, removal: EventKind = _DELETE) -> Steps[list[Ev
         expires_at = 0 if record is None else record.expire_time_ms
         if expired_at != expires_at:
             _schedule(view, ExpiryKind.RECORD, key, expired_at, expires_at)
-        if before is not None and before.index_entries:
-            _unindex(view, key, before.index_entries)
-        if record is not None and key in view.positions:
-            _index(view, key, record.index_entries)
+        if key in view.positions or (before is not None and before.index_entries):
+            _update_index(view, key, before, record)
     for ordinal, event in enumerate(events):
         if may_pause:
             yield
@@ -153,7 +152,7 @@ def _check_unique_entries(view: TransactionView) -> Steps[None]:
         record = view.written[key]
         if record is None:
             continue
-        for entry in record.index_entries:
+        for entry in record.index_entries[:]:
             if not entry.unique:
                 continue
             unique_key = layout.unique_key(entry.index, entry.value)
@@ -176,23 +175,26 @@ def _owner(view: TransactionView, unique_key: bytes, entry: IndexEntry) -> bytes
     return owner
 
 
-def _unindex(view: TransactionView, key: bytes, entries: Iterable[IndexEntry]) -> None:
-    index = view.tables.index
-    for entry in entries:
-        index.delete(layout.index_key(entry.index, entry.value, key))
-        if entry.unique:
-            unique_key = layout.unique_key(entry.index, entry.value)
-            # Keep the entry if this transaction has given it to another record.
-            if index.get(unique_key) == key:
-                index.delete(unique_key)
+def _entries_of(record: Record | None) -> list[tuple[str, bytes, bool]]:
+    entries = [] if record is None else record.index_entries[:]  # A slice is faster to iterate.
+    return [(entry.index, entry.value, entry.unique) for entry in entries]
 
 
-def _index(view: TransactionView, key: bytes, entries: Iterable[IndexEntry]) -> None:
-    index = view.tables.index
-    for entry in entries:
-        index.put(layout.index_key(entry.index, entry.value, key), b"")
-        if entry.unique:
-            index.put(layout.unique_key(entry.index, entry.value), key)
+def _update_index(
+    view: TransactionView, key: bytes, before: Record | None, after: Record | None
+) -> None:
+    """Entries that a record keeps are not written again."""
+    index, old, new = view.tables.index, _entries_of(before), _entries_of(after)
+    is_kept = set(old).intersection(new).__contains__
+    for name, value, is_unique in filterfalse(is_kept, old):
+        index.delete(layout.index_key(name, value, key))
+        # Keep the entry if this transaction has given it to another record.
+        if is_unique and index.get(unique_key := layout.unique_key(name, value)) == key:
+            index.delete(unique_key)
+    for name, value, is_unique in filterfalse(is_kept, new):
+        index.put(layout.index_key(name, value, key), b"")
+        if is_unique:
+            index.put(layout.unique_key(name, value), key)
 
 
 def _shortened(data: bytes) -> str:
