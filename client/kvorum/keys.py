@@ -85,8 +85,9 @@ def below(prefix: str, text: str) -> str:
 
 def unescape(part: str) -> str:
     """Return the text that was passed to `escape`."""
-    for text, written in reversed(_ESCAPES.items()):
-        part = part.replace(written, text)
+    if "%" in part:
+        for text, written in reversed(_ESCAPES.items()):
+            part = part.replace(written, text)
     return part
 
 

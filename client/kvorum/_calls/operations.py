@@ -75,7 +75,9 @@ def set_put_options(
 
 
 def get(key: Key) -> pb.Operation:
-    return pb.Operation(get=pb.GetOperation(key=encode_key(key)))
+    operation = pb.Operation()  # Arguments of a constructor take twice as long.
+    operation.get.key = encode_key(key)
+    return operation
 
 
 def list_range(

@@ -1,15 +1,26 @@
-"""Decides whether the caller of a list has asked for a page, or for all entries.
+"""Requests the pages of a list, and decides whether its caller has asked for all entries.
 
 Rule of this file: a caller that passes neither `limit` nor `cursor` gets all entries, or an error.
 A caller that passes `cursor=None` continues with the cursor, and has asked for the first page.
 """
 
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Coroutine
 from types import EllipsisType
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from kvorum import limits
-from kvorum._calls.arguments import check_limit
+from kvorum._calls.arguments import (
+    check_bool,
+    check_cursor,
+    check_limit,
+    check_past_revision,
+    select,
+)
+from kvorum._threads.caller import enter_event_loop
+from kvorum.codecs import Key
 from kvorum.errors import LimitExceeded
+from kvorumpb.v1.kv_pb2 import Call
 
 _PAGE_ENTRIES: Final = 100
 """The size of a page for a caller that passes only a cursor."""
@@ -29,6 +40,67 @@ def paging(limit: int | None, cursor: str | EllipsisType | None) -> Paging:
         return Paging(limits.MAX_PAGE_RECORDS, None, must_be_complete=True)
     size = _PAGE_ENTRIES if limit is None else check_limit(limit)
     return Paging(size, None if cursor is ... else cursor, must_be_complete=False)
+
+
+def list_call(
+    prefix: Key = "",
+    *,
+    start: Key | None = None,
+    end: Key | None = None,
+    index: str | None = None,
+    value: Key | None = None,
+    distinct: bool = False,
+    limit: int,
+    cursor: str | None = None,
+    reverse: bool = False,
+    keys_only: bool = False,
+    count: bool = False,
+    revision: int | None = None,
+    snapshot: bool = False,
+) -> Call:
+    """Return the call for one page. The arguments are those of `KV.list`."""
+    call = Call()
+    request = call.list
+    select(request, prefix, start=start, end=end, index=index, value=value)
+    if check_bool("distinct", distinct) and index is not None and value is None:
+        request.index.distinct = True
+    request.page_size = check_limit(limit)
+    request.page_token = check_cursor(cursor)
+    request.reverse = check_bool("reverse", reverse)
+    request.keys_only = check_bool("keys_only", keys_only)
+    request.count = check_bool("count", count)
+    request.revision = check_past_revision(revision)
+    request.snapshot = check_bool("snapshot", snapshot)
+    return call
+
+
+class _Page(Protocol):
+    @property
+    def cursor(self) -> str | None: ...
+
+
+P = TypeVar("P", bound=_Page)
+
+
+async def pages_ahead(read: Callable[[str | None], Coroutine[Any, Any, P]]) -> AsyncGenerator[P]:
+    """Read all pages of a list. Each page is requested while the caller uses the previous one."""
+    page = await read(None)
+    while page.cursor is not None:
+        await enter_event_loop()
+        following = asyncio.create_task(read(page.cursor), name="kvorum scan")
+        following.add_done_callback(_retrieve_error)
+        try:
+            yield page
+            page = await following
+        finally:
+            following.cancel()
+    yield page
+
+
+def _retrieve_error(task: "asyncio.Task[Any]") -> None:
+    """Retrieve the error, so that asyncio does not log it if the scan has ended early."""
+    if not task.cancelled():
+        task.exception()
 
 
 def too_long(advice: str) -> LimitExceeded:

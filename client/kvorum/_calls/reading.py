@@ -1,6 +1,5 @@
 """The methods of a store that read: get, get_value, list, scan, exists, ttl, touches and watch."""
 
-import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable
 from contextlib import aclosing
 from types import EllipsisType
@@ -13,26 +12,22 @@ from kvorum._calls.arguments import (
     ListOptions,
     ScanOptions,
     WatchOptions,
-    check_bool,
     check_consistency,
     check_count,
-    check_cursor,
     check_past_revision,
     check_progress_interval,
     check_revision,
     check_timeout,
-    select,
     select_watched,
     set_consistency,
 )
 from kvorum._calls.beside import refuse_in_body
 from kvorum._calls.leases import seconds_left
-from kvorum._calls.pages import paging, too_long
+from kvorum._calls.pages import list_call, pages_ahead, paging, too_long
 from kvorum._calls.ranges import encode_range, note_empty
 from kvorum._platform.primitives import running_loop
 from kvorum._shared.declined import DECLINED, Declined
 from kvorum._threads.bodies import open_bodies
-from kvorum._threads.caller import enter_event_loop
 from kvorum._transport.namespace import NamespaceBackend
 from kvorum.codecs import (
     Codec,
@@ -341,19 +336,23 @@ class Reader:
             FutureRevision: the store has not reached the revision.
         """
         codec = self._codec_for(type)
-        call = Call()
-        request = call.list
-        select(request, prefix, start=start, end=end, index=index, value=value)
-        if check_bool("distinct", distinct) and index is not None and value is None:
-            request.index.distinct = True
-        request.page_size, cursor, must_be_complete = paging(limit, cursor)
-        request.page_token = check_cursor(cursor)
-        request.reverse = check_bool("reverse", reverse)
-        request.keys_only = check_bool("keys_only", keys_only)
-        request.count = check_bool("count", count)
-        request.revision = check_past_revision(revision)
-        request.snapshot = check_bool("snapshot", snapshot)
-        set_consistency(request, self._consistency_for(consistency), max_staleness)
+        size, cursor, must_be_complete = paging(limit, cursor)
+        call = list_call(
+            prefix,
+            start=start,
+            end=end,
+            index=index,
+            value=value,
+            distinct=distinct,
+            limit=size,
+            cursor=cursor,
+            reverse=reverse,
+            keys_only=keys_only,
+            count=count,
+            revision=revision,
+            snapshot=snapshot,
+        )
+        set_consistency(call.list, self._consistency_for(consistency), max_staleness)
         reply = await self._send(call, self._seconds(timeout))
         found = reply.list
         if must_be_complete and found.next_page_token:
@@ -645,29 +644,8 @@ class Reader:
         return self._timeout if timeout is None else check_timeout(timeout)
 
 
-async def read_pages(
+def read_pages(
     reader: Reader, prefix: Key, *, page_size: int, **selection: Any
 ) -> AsyncGenerator[Page[Any]]:
-    """Read all pages of a list. Each page is requested while the caller uses the previous one."""
-
-    async def read(cursor: str | None) -> Page[Any]:
-        page: Page[Any] = await reader.list(prefix, limit=page_size, cursor=cursor, **selection)
-        return page
-
-    page = await read(None)
-    while not page.complete:
-        await enter_event_loop()
-        following = asyncio.create_task(read(page.cursor), name="kvorum scan")
-        following.add_done_callback(_retrieve_error)
-        try:
-            yield page
-            page = await following
-        finally:
-            following.cancel()
-    yield page
-
-
-def _retrieve_error(task: "asyncio.Task[Page[Any]]") -> None:
-    """Retrieve the error, so that asyncio does not log it if the scan has ended early."""
-    if not task.cancelled():
-        task.exception()
+    """Read all pages of a list."""
+    return pages_ahead(lambda at: reader.list(prefix, limit=page_size, cursor=at, **selection))

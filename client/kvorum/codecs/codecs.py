@@ -8,7 +8,7 @@ from functools import cache, lru_cache
 from inspect import isawaitable
 from itertools import repeat
 from types import UnionType
-from typing import Any, Final, Generic, Literal, NoReturn, TypeAlias, TypeVar, get_origin
+from typing import Any, Final, Generic, Literal, NoReturn, Protocol, TypeAlias, TypeVar, get_origin
 
 from kvorum import limits
 from kvorum.codecs.annotations import resolved
@@ -228,18 +228,29 @@ def decode_value(data: bytes, codec: Codec[T], key: str) -> T:
     )
 
 
+class Names(Protocol):
+    """How a collection shows its records: with their ids, and only with its own indexes."""
+
+    @property
+    def prefix(self) -> str:
+        """The beginning of the names of its indexes."""
+
+    def id_of(self, key: str) -> str: ...
+
+
 def decode_entry(
     record: pb.Record,
     codec: Codec[Any],
     *,
     keys_only: bool = False,
     index_value: bytes | None = None,
+    names: Names | None = None,
 ) -> Entry[Any]:
     """Convert a record of the store to an entry. Raises `DecodeError` like `decode_value`."""
     key = decode_key(record.key)
     expire_time_ms, index_entries = record.expire_time_ms, record.index_entries
     return Entry(
-        key,
+        key if names is None else names.id_of(key),
         None if keys_only else decode_value(record.value, codec, key),
         record.revision,
         record.created_revision,
@@ -247,24 +258,34 @@ def decode_entry(
         instant(record.update_time_ms),
         instant(expire_time_ms) if expire_time_ms else None,
         record.metadata,
-        tuple(map(_decode_index_entry, index_entries)) if index_entries else (),
+        _decode_index_entries(index_entries[:], names) if index_entries else (),
         None if index_value is None else decode_key(index_value),
         record.lease or None,
     )
 
 
-def _decode_index_entry(entry: pb.IndexEntry) -> IndexEntry:
-    return IndexEntry(entry.index, decode_key(entry.value), entry.unique)
+def _decode_index_entries(
+    entries: list[pb.IndexEntry], names: Names | None
+) -> tuple[IndexEntry, ...]:
+    prefix = "" if names is None else names.prefix
+    decoded: tuple[IndexEntry, ...] = ()
+    for one in entries:
+        if (index := one.index).startswith(prefix):
+            decoded += (IndexEntry(index.removeprefix(prefix), decode_key(one.value), one.unique),)
+    return decoded
 
 
-def decode_page(response: ListResponse, codec: Codec[Any], *, keys_only: bool) -> Page[Any]:
+def decode_page(
+    response: ListResponse, codec: Codec[Any], *, keys_only: bool, names: Names | None = None
+) -> Page[Any]:
     """Convert a list response of the store to a page. Raises `DecodeError` like `decode_value`."""
-    values: Iterable[bytes | None] = response.index_values or repeat(None)
+    values: Iterable[bytes | None] = response.index_values[:] or repeat(None)
+    entries = [  # Iterating over a repeated field ends with a slow IndexError.
+        decode_entry(record, codec, keys_only=keys_only, index_value=value, names=names)
+        for record, value in zip(response.records[:], values, strict=False)
+    ]
     return Page(
-        entries=tuple(
-            decode_entry(record, codec, keys_only=keys_only, index_value=value)
-            for record, value in zip(response.records, values, strict=False)
-        ),
+        entries=tuple(entries),
         cursor=response.next_page_token or None,
         complete=not response.next_page_token,
         revision=response.revision,

@@ -1,0 +1,91 @@
+"""The lists of collections. A record is converted only once, when its caller knows into what."""
+
+from collections.abc import AsyncGenerator, Callable, Iterator
+from typing import Any
+
+from kvorum._calls.arguments import set_consistency
+from kvorum._calls.pages import list_call, pages_ahead
+from kvorum.codecs import (
+    BYTES,
+    Codec,
+    Names,
+    decode_entry,
+    decode_key,
+    decode_page,
+    encode_bound,
+    encode_key,
+)
+from kvorum.entry import Entry, Page
+from kvorum.errors import InvalidArgument
+from kvorum.kv import KV
+from kvorumpb.v1.kv_pb2 import ListResponse
+
+_OLD_NODE = "a node of the cluster is older than this client: upgrade all nodes first"
+
+
+class Rows:
+    """A page as the store has sent it. The attributes are those of `Page`."""
+
+    def __init__(self, response: ListResponse, *, keys_only: bool) -> None:
+        self._response, self._keys_only = response, keys_only
+        self.revision, self.count = response.revision, response.count
+        self.cursor = response.next_page_token or None
+        self.complete = self.cursor is None
+
+    def __len__(self) -> int:
+        return len(self._response.records)
+
+    def companion(self) -> Entry[bytes] | None:
+        record = self._response.companion
+        return decode_entry(record, BYTES) if record.revision else None
+
+    def page(self, codec: Codec[Any], names: Names | None = None) -> Page[Any]:
+        return decode_page(self._response, codec, keys_only=self._keys_only, names=names)
+
+    def index_values(self, prefix: str, *, only_ends: bool = False) -> list[str]:
+        """The values by which the keys with the prefix were found, or the first and last key."""
+        records, values = self._response.records, self._response.index_values
+        positions = (0, -1) if only_ends and records else range(len(records))
+        start = encode_bound(prefix)
+        return [decode_key(values[at]) for at in positions if records[at].key.startswith(start)]
+
+    def records(
+        self, codec: Codec[Any], names: Names, is_record: Callable[[Entry[Any]], bool]
+    ) -> Iterator[Entry[Any]]:
+        """`is_record` decides about the keys that have a colon after the prefix."""
+        start = len(encode_bound(names.prefix))
+        for one in self._response.records[:]:
+            if one.key.rfind(b":") < start or is_record(decode_entry(one, codec, keys_only=True)):
+                yield decode_entry(one, codec, names=names)
+
+
+async def read_rows(
+    kv: KV,
+    timeout: float | None,
+    *,
+    companion: str | None = None,
+    count_collection: bool = False,
+    **options: Any,
+) -> Rows:
+    """Like `KV.list` for one page. kv.proto describes `companion` and `count_collection`."""
+    call = list_call(**options)
+    request = call.list
+    if companion is not None:
+        request.index.companion_key = encode_key(companion)
+    if count_collection:
+        request.count_collection = True
+    set_consistency(request, kv._consistency, None)  # noqa: SLF001 - only patterns need this
+    try:
+        response = (await kv._send(call, kv._seconds(timeout))).list  # noqa: SLF001 - as above
+    except InvalidArgument as error:
+        if "a field that this version does not know" in error.message:
+            raise InvalidArgument(_OLD_NODE) from error
+        raise
+    if companion is not None and not response.HasField("companion"):
+        raise InvalidArgument(_OLD_NODE)  # It has merged the pages of newer nodes.
+    return Rows(response, keys_only=request.keys_only)
+
+
+def scan_rows(kv: KV, timeout: float | None, **options: Any) -> AsyncGenerator[Rows]:
+    """Like `KV.scan`, but yield the pages. `timeout` applies to each of them."""
+    return pages_ahead(lambda cursor: read_rows(kv, timeout, cursor=cursor, **options))
