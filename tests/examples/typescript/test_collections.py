@@ -32,6 +32,8 @@ from tests.support.typescript import (
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
+SEARCH = "typeof wanted === 'object' ? range(wanted) : wanted"
+
 
 async def test_the_shared_vectors(example: Path, node: SecuredNode) -> None:
     vectors = json.loads((ROOT / "tests/patterns/collection/index_vectors.json").read_bytes())
@@ -325,6 +327,46 @@ async def test_no_write_bypasses_the_indexes(example: Path, node: SecuredNode) -
         assert await ts(f"{collection('flag')}.put('2', {{}})")
 
 
+async def test_the_entries_show_that_a_number_has_another_class(
+    example: Path, node: SecuredNode
+) -> None:
+    indexes = "{i: {fields: ['n']}, both: {fields: ['n', 'm']}}"
+    async with both(example, node) as (_, ts):
+        for right, wrong in ((int, str), (str, int)):
+            theirs = f"(await Collection.open(kv, '{right.__name__}', {indexes}))"
+            await ts(f"{theirs}.put('1', {{n, m: 'a'}})", n=right(42))
+            count = f"{theirs}.count(index, {SEARCH})"
+            for index, wanted in (
+                ("i", wrong(42)),
+                ("i", {"start": wrong(41)}),
+                ("i", {"end": wrong(43)}),
+                ("both", {"prefix": [wrong(42)]}),
+            ):
+                with pytest.raises(Thrown, match=r"another type|search it with"):
+                    await ts(count, index=index, wanted=wanted)
+            for wanted in (right(7), "guest", {"start": right(43)}, {"end": right(41)}):
+                assert await ts(count, index="i", wanted=wanted) == 0
+            within = {"start": ["guest"], "end": ["guest", right(41)]}
+            await ts(f"{theirs}.put('2', {{n: 'guest', m}})", m=right(42))
+            assert await ts(count, index="both", wanted=within) == 0
+
+
+async def test_an_index_of_an_earlier_release_never_hides_a_nested_float(
+    example: Path, node: SecuredNode
+) -> None:
+    index = {"fields": ["a.n"], "json": [{"key": "a.n"}], "complete": True}
+    theirs = "(await Collection.open(kv, 'a', {i: {fields: ['a.n']}}))"
+    count = f"(await {theirs}.find('i', {SEARCH})).entries.length"
+    async with both(example, node) as (kv, ts):
+        await kv.put("collection:a", {"indexes": {"i": index}})
+        await ts(f"{theirs}.put('1', {{a: {{n: 5}}}})")
+        assert [await ts(count, wanted=one) for one in (5, {"prefix": "a"})] == [1, 0]
+        with pytest.raises(Thrown, match=r"float.*reindex"):
+            await ts(count, wanted={"start": 4})
+        await Collection(kv, "a", indexes={"i": Index("a.n")}).reindex()
+        assert await ts(count, wanted={"start": 4}) == 1
+
+
 async def test_an_index_of_an_earlier_release_never_hides_null_in_a_later_field(
     example: Path, node: SecuredNode
 ) -> None:
@@ -376,3 +418,11 @@ async def test_an_index_of_an_earlier_release_never_hides_null_in_a_later_field(
         assert await ts(ids, bounds={"prefix": [1]}) == ["1"]
         await kv.put("collection:a", {"indexes": {"i": index | {"not_null": True}}})
         assert await ts(ids, bounds={"prefix": [1]}) == ["1"]
+
+        # A model of 0.12.0 has text for the integers of the index.
+        await kv.delete_range("a:")
+        await kv.put("collection:a", {"indexes": {"i": index | {"types": ["integer", None]}}})
+        assert await ts(ids, bounds={"prefix": [1]}) == []
+        await kv.put("a:1", {"n": "1"}, index_entries=[IndexEntry("a:i@witness", "\0s1\0s\0")])
+        with pytest.raises(Thrown, match="can lack"):
+            await ts(ids, bounds={"prefix": [1]})

@@ -9,8 +9,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvorum import InvalidArgument, keys
+from kvorum.codecs import codec_of
 from kvorum.patterns import Index, Unique
+from kvorum.patterns.collection.declarations import declare
 from kvorum.patterns.collection.indexes import Schema
+from kvorum.patterns.collection.rules import Rule, Value
 from kvorum.patterns.collection.values import IndexValue, encode
 
 TEXTS = st.text(max_size=6)
@@ -59,8 +62,7 @@ def test_a_bool_is_the_integer_that_it_equals() -> None:
     assert encode(True, "done") == encode(1, "done")
     assert stored(("ann", False)) < stored(("ann", True))
     schema = Schema("todo", {"done": Index("done")})
-    [indexed] = schema.index_entries_in("done", [False], unique=False)
-    assert indexed.entry.value == schema.selection("done", False)["value"]
+    assert encode(0, "done") == schema.selection("done", False)["value"]
 
 
 def test_text_is_stored_so_that_it_can_be_read() -> None:
@@ -99,7 +101,8 @@ class Person:
 
 
 def indexed_values(index: Index, value: object) -> list[IndexValue]:
-    found = Schema("a", {}).index_entries_in("i", index.values(value), index.unique)
+    rule = Rule(Schema("a", {"i": index}), "i", (own := declare(index, "msgpack")).definition, own)
+    found = rule.index_entries(Value("a:1", b"", codec_of("msgpack"), value))
     return [indexed.value for indexed in found]
 
 

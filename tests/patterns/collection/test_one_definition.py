@@ -11,7 +11,15 @@ import msgspec
 import pytest
 from pydantic import BaseModel, Field, create_model, model_validator
 
-from kvorum import KV, IndexEntry, IndexIncomplete, IndexRequired, UniqueViolation, limits
+from kvorum import (
+    KV,
+    IndexEntry,
+    IndexIncomplete,
+    IndexRequired,
+    InvalidArgument,
+    UniqueViolation,
+    limits,
+)
 from kvorum.patterns import Collection, Index, Paginator, Unique
 from kvorum.patterns.collection import Catalogs, gaps, reindexing
 from kvorum.patterns.indexes import encode
@@ -208,6 +216,35 @@ async def test_a_unique_index_is_enforced_while_it_gets_another_encoding(
     assert [one async for one in model.verify()] == []
 
 
+# Floats in a nested field
+
+
+@pytest.mark.parametrize("has_float", [False, True])
+async def test_an_older_index_hides_no_nested_float(
+    memory: KV, is_large: bool, has_float: bool
+) -> None:
+    stored = {"fields": ["a.n"], "json": [{"key": "a.n"}], "complete": True}
+    await memory.put("collection:c", {"indexes": {"i": stored}})
+    await app(memory).put_many({n: {"a": {"n": n}} for n in (3, 5)})
+    if has_float:
+        await memory.put("c:4", {"a": {"n": 4.5}}, index_entries=[])  # as version 0.12.0 writes it
+    with pytest.raises(IndexIncomplete, match=r"float.*reindex"):
+        await Paginator(memory, index="c:i").page()
+    shops = app(memory, Index("a.n"))
+    assert (await ids(shops, 5), await ids(shops, prefix="a")) == ("5", "")
+    if is_large or has_float:
+        for search in ({"start": 4}, {}):
+            with pytest.raises(IndexIncomplete, match=r"float.*reindex"):
+                await shops.find("i", **search)
+        if has_float:
+            with pytest.raises(InvalidArgument, match="type=float"):
+                await shops.reindex()
+            await shops.delete(4)
+        await shops.reindex()
+    assert await ids(shops, start=4) == "5"
+    assert len(await Paginator(memory, index="c:i").page()) == 2
+
+
 # None in a later field
 
 
@@ -246,7 +283,7 @@ async def test_an_older_index_needs_no_step_until_it_has_none(memory: KV, is_lar
         await chores.count("i", prefix=(8,))
     with counting(memory) as trips:
         assert await ids(chores, prefix=(7,)) == "02468"
-    assert trips.requests == ["list"] * 3  # the page, the catalog and the witness
+    assert trips.requests == ["list"] * 4  # the page, the catalog, and two parts of the witness
 
     async def search(_: object) -> None:
         assert await ids(chores, prefix=(7,)) == "02468"
@@ -318,7 +355,7 @@ async def test_a_gap_that_is_closed_after_the_page_is_not_overlooked(
     await chores.put(1, {"user": 7})
     look = gaps.Gaps.look
 
-    async def late(self: gaps.Gaps) -> int | None:
+    async def late(self: gaps.Gaps) -> set[float]:
         await chores.put(1, {"user": 7, "due": 1})
         return await look(self)
 
@@ -359,15 +396,16 @@ async def test_a_model_with_another_type_than_the_index_hides_no_gap(memory: KV,
     assert await ids(script, prefix=(8,)) == ""
 
 
-async def test_a_model_with_another_type_notices_the_gap_of_an_earlier_version(memory: KV) -> None:
+async def test_each_program_notices_the_gap_of_an_earlier_model_with_text(memory: KV) -> None:
     await without_nulls(memory)
     model = create_model("Chore", user=str, due=(int | None, None))
-    chores = app(memory, Index(("user", "due")), model)
+    chores, script = app(memory, Index(("user", "due")), model), app(memory, PAIR)
     assert await ids(chores, prefix=("7",)) == ""
-    as_text = IndexEntry("c:i@witness", encode(("7", "7"), "i"))
+    as_text = IndexEntry("c:i@witness", encode(("7", ""), "i"))
     await memory.put("c:1", {"user": "7"}, index_entries=[as_text])
-    with pytest.raises(IndexIncomplete, match="can lack"):
-        await chores.find("i", prefix=("7",))
+    for search in (chores.find("i", prefix=("7",)), script.find("i", prefix=(7,))):
+        with pytest.raises(IndexIncomplete, match="can lack"):
+            await search
 
 
 @pytest.mark.parametrize("is_old", [False, True])

@@ -216,6 +216,22 @@ async def test_a_large_index_of_the_previous_release_needs_no_step_without_none(
         assert await app.count("i", prefix=(other,)) == size - 8
 
 
+async def test_the_witness_accepts_and_shows_each_record_of_the_previous_release(
+    tmp_path: Path,
+) -> None:
+    async with beside(PREVIOUS, tmp_path) as (kv, old):
+        await old("from kvorum.patterns import Index; pair = {'i': Index(('user', 'due'))}")
+        await old("def model(kind): return pydantic.create_model('M', user=kind, due=int | None)")
+        await old("Text, Number = model(str), model(int)")
+        await old("(texts := Collection(kv, 'a', indexes=pair, type=Text)).reindex()")
+        app = Collection(kv, "a", indexes={"i": Index(("user", "due"))})
+        assert await app.count("i", prefix=("7",)) == 0
+        await old("texts.put(1, Text(user='x' * 4000, due=1))")
+        await old("Collection(kv, 'a', indexes=pair, type=Number).put(2, Number(user=7, due=None))")
+        with pytest.raises(IndexIncomplete, match="can lack"):
+            await app.count("i", prefix=("7",))
+
+
 async def test_the_previous_release_cannot_omit_a_required_key(tmp_path: Path) -> None:
     class Token(BaseModel):
         scopes: list[str]

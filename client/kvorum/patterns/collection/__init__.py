@@ -42,8 +42,6 @@ These modules do not use the store:
     definitions.py, versions.py     the stored form of an index, and of the catalog
     rules.py        computes the entries of a record
     updates.py      changes some fields of a value, and keeps the others
-    patches.py      lets a model validate the new values of its fields
-    flat_keys.py    a key with a dot beside the nested field of the same name
     factories.py    the generated defaults that `reindex` has to store
     bounds.py       converts a search to the types of its index, or tells why it does not fit
 """

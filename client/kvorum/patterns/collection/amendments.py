@@ -1,10 +1,7 @@
 """The changes of a stored definition that need no `reindex`.
 
-Rules of this file:
-
-- An amendment changes no entry of a stored record.
-- It only adds to a definition, or admits fewer writers. Two programs thus never undo each other's
-  amendments.
+An amendment changes no entry of a stored record. It only adds to a definition, or admits fewer
+writers, so two programs never undo each other's amendments.
 """
 
 from contextlib import suppress
@@ -16,9 +13,9 @@ from kvorum.patterns.collection.definitions import Definition, Source
 from kvorum.patterns.collection.indexes import IndexedValue, field_of, values_of
 from kvorum.patterns.collection.model_fields import plain
 from kvorum.patterns.collection.records import Records
-from kvorum.patterns.collection.rules import Role, Rule, Value, entry_set
+from kvorum.patterns.collection.rules import Rule, Value, entry_set
 from kvorum.patterns.collection.samples import explains
-from kvorum.patterns.collection.values import PLAIN
+from kvorum.patterns.collection.values import PLAIN, has_none
 from kvorum.toolkit import Deadline
 
 
@@ -62,14 +59,14 @@ def _with_model(rule: Rule) -> Definition:
         return stored
     each = zip(stored.types, own.types, strict=True)
     types = tuple(old or (None if new in PLAIN else new) for old, new in each)
-    olds = stored.json or stored.unproven or tuple(map(Source, stored.fields or ()))
+    fields = zip(stored.sources, own.json, own.fields or (), stored.types, strict=True)
     sources = tuple(
         _with_field(old, new, name, has_model=bool(rule.model))._replace(
             is_lenient=old.is_lenient if kind else new.is_lenient
         )
-        for old, new, name, kind in zip(olds, own.json, own.fields or (), stored.types, strict=True)
+        for old, new, name, kind in fields
     )
-    return replace(stored, json=sources, unproven=None, types=types)
+    return replace(stored, json=sources, unproven=None, types=types, omits_floats=False)
 
 
 def _with_field(old: Source, new: Source, name: str, *, has_model: bool) -> Source:
@@ -86,9 +83,9 @@ def for_write(
     rule: Rule, stored: Definition, value: Value, entries: list[IndexedValue]
 ) -> Definition | None:
     """Return the definition that the catalog must have before this record is written, if any."""
-    if rule.stored.omits_nulls and not (entries or stored.has_gaps) and rule.leaves_out(value):
+    if entries and has_none(entries[0].value) and stored.omits_nulls and not stored.has_gaps:
         return replace(stored, has_gaps=True)
-    if not (rule.role is Role.OWNER and stored.json) or value.codec is JSON:
+    if not (rule.is_owner and stored.json) or value.codec is JSON:
         return None
     if rule.may_differ and not _is_in_json(rule, value, entries):
         return replace(stored, fields=rule.given.fields, json=None, codec=value.codec.name)

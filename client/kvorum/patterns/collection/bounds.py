@@ -13,7 +13,7 @@ from enum import Enum
 from typing import Any, Final
 
 from kvorum.errors import InvalidArgument
-from kvorum.patterns.collection.rules import Role, Rule
+from kvorum.patterns.collection.rules import Rule
 from kvorum.patterns.collection.values import (
     PLAIN,
     TYPED,
@@ -25,7 +25,6 @@ from kvorum.patterns.collection.values import (
     is_time_text,
     parts_of,
     stored_parts,
-    text_at,
     time_mismatch,
 )
 
@@ -132,7 +131,7 @@ class Bounds:
     def _check_type(self, side: str, at: int, part: Any) -> None:
         """Note a part that has neither the type of the catalog, nor that of the model."""
         index, kind, annotated = self._index, self._kind(at), self._unchecked.get(at)
-        has_changed = self._rule.role is Role.OTHER_MODEL and at in self._unchecked
+        has_changed = self._rule.has_other_types and at in self._unchecked
         if kind is None or at in index.lenient_positions or (at and part is None):
             return
         for one in (kind, annotated) if has_changed else (kind,):
@@ -196,7 +195,7 @@ class Bounds:
             if not (is_checked or (may_be_open and _is_open(part))):
                 self._note(f"has other values than the {side}: convert the {type(part).__name__}")
         elif ours and own and own.types[at : at + 1] in (("date",), ("time",)):
-            has_dates = kind in (None, "text") and is_like_time(text_at(entry, at)[1])
+            has_dates = kind in (None, "text") and is_like_time(theirs[1:].rstrip(TYPED))
             if has_dates and not _is_between("date", part):
                 self._note(f"has dates as text: pass text like {_FORMATS['date']}")
 

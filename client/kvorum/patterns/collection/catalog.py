@@ -2,29 +2,31 @@
 
 A program remembers the version that it has read last (versions.py). Rules of this file:
 
-- A write has the entries of all binding indexes of a version, and commits only if the catalog still
-  has this version. The check is a part of its transaction.
 - Threads share a `Catalog`. A call reads each attribute once, and changes no version or plan.
 - A call is refused only because of a version that it has read itself.
-- A write is refused while a unique index that the program declares is not enforced.
 - Only `reindex` and `drop_index` change what is complete, or which entries a stored record needs.
-  Other calls can add to a definition what only their program knows (amendments.py), and a
-  search can add a witness (gaps.py).
 """
 
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final, get_args
 
 from kvorum.codecs import JSON, Codec, ModelCodec, codec_of, encode_key, shape_of
 from kvorum.entry import Entry, IndexEntry
-from kvorum.errors import Conflict, IndexRequired, InvalidArgument, LimitExceeded, PermissionDenied
+from kvorum.errors import (
+    Conflict,
+    IndexIncomplete,
+    IndexRequired,
+    InvalidArgument,
+    LimitExceeded,
+    PermissionDenied,
+)
 from kvorum.kv import KV
 from kvorum.patterns.collection import amendments
 from kvorum.patterns.collection.declarations import Declaration, declare
-from kvorum.patterns.collection.flat_keys import is_nested
-from kvorum.patterns.collection.indexes import IndexedValue, Schema, check_limits
+from kvorum.patterns.collection.indexes import IndexedValue, Schema, check_limits, has_nested
 from kvorum.patterns.collection.records import Records
 from kvorum.patterns.collection.rules import Rule, Value
 from kvorum.patterns.collection.samples import resolved, sample_of
@@ -33,6 +35,10 @@ from kvorum.toolkit import Deadline, has_hash_tag, partition_count, take_turn
 
 _ATTEMPTS: Final = 4
 """How often a change of the catalog is tried while other programs write records."""
+
+
+class _Changed(Exception):
+    """This call has changed the catalog, and must begin again."""
 
 
 class Catalog:
@@ -52,12 +58,9 @@ class Catalog:
         because each denial adds a line to the audit log."""
         self.conflicting = set[str]()
         """The keys with a conflict in the last `reindex` of this object. It may correct them."""
-        self._data: bytes | None = None
         self._declared: dict[object, dict[str, Declaration]] = {}
         self._plans: dict[object, tuple[Version, list[Rule]]] = {}
-        """For each class that was written, the rules of the version that it has used last.
-
-        Searches have the class None."""
+        """For each class that was written, the last version and its rules. Searches have None."""
 
     def declared(self, written: Any = None) -> dict[str, Declaration]:
         """The indexes of this program. `written` is the class of a value."""
@@ -77,10 +80,9 @@ class Catalog:
 
     def adopt(self, entry: Entry[bytes] | None) -> Version:
         revision, data = (0, None) if entry is None else (entry.revision, entry.value)
-        version, known = self.version, self._data
-        if version is None or (revision, data) != (version.revision, known):
-            version = Version.parse(entry)
-            self.version, self._data = version, data
+        version = self.version
+        if version is None or (revision, data) != (version.revision, version.data):
+            self.version = version = Version.parse(entry)
         return version
 
     def forget(self, version: Version) -> None:
@@ -98,8 +100,7 @@ class Catalog:
             atomic.check_range(self.schema.prefix, unchanged_since=seen_at)
         data = JSON.encode(new.dump())
         result = await atomic.put(self.key, data, type="bytes").commit(timeout=deadline.left())
-        version = replace(new, revision=result.revision).fitted()
-        self.version, self._data = version, data
+        self.version = version = replace(new, revision=result.revision, data=data)
         return version
 
     async def open(self, deadline: Deadline, written: Any = None) -> Version:
@@ -153,61 +154,52 @@ class Catalog:
         """
         must_read = False
         while True:
-            with suppress(Conflict):
+            try:
                 if must_read:
                     version, rules = await self._plan(None, value.kind, value.codec, deadline)
                 else:
                     version, rules = await self.plan(value.kind, value.codec, deadline)
-                computed = await self._compute(
-                    version, rules, value, deadline, kept=kept, trusted=trusted, is_fresh=must_read
-                )
-                if computed is not None:
-                    return version, computed
+                computed: list[IndexedValue] = []
+                for rule in rules:
+                    computed += await self._entries(version, rule, value, deadline, kept, trusted)
+                if version.building and self.may_write:
+                    name = self._oversized(rules, computed, kept)
+                    name = name or await self._taken(rules, value, computed, deadline)
+                    await self._give_up(version, name, deadline)
+            except (IndexIncomplete, IndexRequired, InvalidArgument):
+                if must_read:
+                    raise
+            except (Conflict, _Changed):
+                pass
+            else:
+                return version, computed
             must_read = True
 
-    async def _compute(
+    async def _entries(  # noqa: PLR0917 - the arguments of `prepare`
         self,
         version: Version,
-        rules: list[Rule],
+        rule: Rule,
         value: Value,
         deadline: Deadline,
-        *,
         kept: Iterable[IndexEntry],
         trusted: Container[str] | None,
-        is_fresh: bool,
-    ) -> list[IndexedValue] | None:
-        """Return None if the catalog must be read again."""
-        computed: list[IndexedValue] = []
-        for rule in rules:
-            corrects = value.key in self.conflicting and rule.name in version.indexes
-            if rule.is_unenforced and trusted is not None and not corrects:
-                if not is_fresh:
-                    return None
-                raise rule.incomplete("is not enforced as unique, so nothing was written")
-            try:
-                entries = rule.index_entries(value, kept, trusted)
-                computed += entries or rule.witness_entries(version, value)
-            except (IndexRequired, InvalidArgument) as error:
-                is_foreign = isinstance(error, IndexRequired) or rule.is_dispensable
-                if not is_fresh or (
-                    is_foreign and await self._give_up(version, rule.name, deadline)
-                ):
-                    return None
-                raise
-            stored = version.binding.get(rule.name)
-            if stored and (needed := amendments.for_write(rule, stored, value, entries)):
-                if await self._try_store(version.with_index(rule.name, needed), deadline):
-                    return None
-                if not (trusted is None or self.schema.stored_name(rule.name) in trusted):
-                    if not is_fresh:
-                        return None
-                    raise rule.required("the catalog needs a change for this record: call reindex")
-        if version.building:
-            name = self._oversized(rules, computed, kept)
-            name = name or await self._taken(rules, value, computed, deadline)
-            if name and await self._give_up(version, name, deadline):
-                return None
-        return computed
+    ) -> list[IndexedValue]:
+        corrects = value.key in self.conflicting and rule.name in version.indexes
+        if rule.is_unenforced and trusted is not None and not corrects:
+            raise rule.incomplete("is not enforced as unique, so nothing was written")
+        try:
+            entries = rule.index_entries(value, kept, trusted)
+        except (IndexRequired, InvalidArgument) as error:
+            if isinstance(error, IndexRequired) or rule.is_dispensable:
+                await self._give_up(version, rule.name, deadline)
+            raise
+        stored = version.binding.get(rule.name)
+        if stored and (needed := amendments.for_write(rule, stored, value, entries)):
+            if await self._try_store(version.with_index(rule.name, needed), deadline):
+                raise _Changed
+            if not (trusted is None or rule.index in trusted):
+                raise rule.required("the catalog needs a change for this record: call reindex")
+        return entries
 
     def planned(self, version: Version | None, written: Any = None) -> list[Rule] | None:
         plan = self._plans.get(written)
@@ -267,31 +259,22 @@ class Catalog:
         self, rules: list[Rule], value: Value, computed: list[IndexedValue], deadline: Deadline
     ) -> str | None:
         """A new unique index that this program lacks, and that would refuse the value."""
-        new = {
-            r.name
-            for r in rules
-            if r.stored.is_new and not (r.is_defined and r.own and r.own.unique)
-        }
+        declared = {r.name for r in rules if r.is_defined and r.own and r.own.unique}
+        new = {rule.name for rule in rules if rule.stored.is_new} - declared
+        read = partial(self.kv.list, limit=2, keys_only=True)
         for indexed in computed:
-            if indexed.index in new and (entry := indexed.entry).unique and self.may_write:
+            if indexed.index in new and (one := indexed.entry).unique:
                 with suppress(PermissionDenied):
-                    owners = await self.kv.list(
-                        index=entry.index,
-                        value=entry.value,
-                        limit=2,
-                        type="bytes",
-                        timeout=deadline.left(),
-                    )
+                    owners = await read(index=one.index, value=one.value, timeout=deadline.left())
                     if any(owner.key != value.key for owner in owners):
                         return indexed.index
         return None
 
-    async def _give_up(self, version: Version, name: str, deadline: Deadline) -> bool:
-        """Remove an index that has never been complete. Return whether the catalog has changed."""
-        with suppress(Conflict):
-            is_new = name in version.binding and version.indexes[name].is_new
-            return is_new and await self._try_store(version.without(name), deadline) is not None
-        return True
+    async def _give_up(self, version: Version, name: str | None, deadline: Deadline) -> None:
+        """Remove an index that would refuse a write, if it has never been complete."""
+        is_new = name in version.binding and version.indexes[name].is_new
+        if name and is_new and await self._try_store(version.without(name), deadline):
+            raise _Changed
 
     async def _try_store(
         self, changed: Version, deadline: Deadline, seen_at: int | None = None
@@ -313,10 +296,15 @@ async def nested_paths(catalog: Catalog, deadline: Deadline, record: Any = None)
         version = await catalog.read(deadline)
     found = set[str]()
     for rule in catalog.rules(version, dict):
-        if paths := [one for one in rule.stored.paths if "." in one]:
-            index = catalog.schema.stored_name(rule.name)
-            sample = await sample_of(catalog.kv, index, catalog.type, deadline)
-            found |= {one for one in paths if is_nested(one, sample, record)}
+        for path in (one for one in rule.stored.paths if "." in one):
+            sample = await sample_of(catalog.kv, rule.index, catalog.type, deadline)
+            if sample is None:
+                is_flat = isinstance(record, Mapping) and path.partition(".")[0] not in record
+            else:
+                has_key = isinstance(sample, Mapping) and path in sample
+                is_flat = has_key and not has_nested(sample, path)
+            if not is_flat:
+                found.add(path)
     return found
 
 

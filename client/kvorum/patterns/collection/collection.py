@@ -156,9 +156,8 @@ class Collection(Generic[T]):
             record, version = self._value(self._schema.prefix, value), self._catalog.version
         except InvalidArgument:  # The program stores the value with another type.
             record, version = Value(self._schema.prefix, b"", JSON, value), None
-        rules = self._catalog.rules(version := version or Version(), record.kind)
-        each = (one.index_entries(record) or one.witness_entries(version, record) for one in rules)
-        return [indexed.entry for entries in each for indexed in entries]
+        rules = self._catalog.rules(version or Version(), record.kind)
+        return [indexed.entry for rule in rules for indexed in rule.index_entries(record)]
 
     async def get_from(self, transaction: Transaction, id: Id) -> Entry[T] | None:
         """Read a record in an attempt of `KV.transaction`. Return None if the id does not exist.

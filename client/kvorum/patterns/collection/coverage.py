@@ -1,10 +1,4 @@
-"""Finds out whether a complete index could answer a search wrongly, until `reindex` rebuilds it.
-
-the stored index                                refuses
-sorts a field differently than the model        everything but the stored text of this field
-lacks the default of the model                  a search that can select one of the defaults
-can lack records with None in a later field     a search that can select one (gaps.py)
-"""
+"""Finds out whether a complete index could answer a search wrongly, until `reindex` rebuilds it."""
 
 from collections.abc import Mapping
 from contextlib import suppress
@@ -14,6 +8,7 @@ from kvorum.errors import InvalidArgument
 from kvorum.patterns.collection.rules import Rule
 from kvorum.patterns.collection.values import PLAIN, parts_of
 
+LACKS_FLOATS: Final = "has a nested field without a type, and can lack the records with a float"
 _OTHER_ORDER: Final = {
     *((own, stored) for own in ("decimal", "float", "time") for stored in (None, "text")),
     ("integer", "text"),
@@ -42,7 +37,19 @@ def problem_of(rule: Rule, bounds: Mapping[str, Any], *, is_count: bool) -> str 
     for at, defaults in rule.other_defaults.items():
         if at >= len(exact) or _is_among(rule, at, exact[at], defaults):
             return "does not have the default of the model"
-    return None
+    return LACKS_FLOATS if can_select_float(rule, bounds) else None
+
+
+def can_select_float(rule: Rule, bounds: Mapping[str, Any]) -> bool:
+    """Whether a nested field that can lack its floats has neither an exact value nor text."""
+    if not rule.stored.omits_floats or bounds.get("value") is not None:
+        return False
+    each = zip(rule.stored.keys, rule.stored.types, (rule.own or rule.stored).types, strict=False)
+    untyped = {at for at, (key, *kinds) in enumerate(each) if "." in key and not any(kinds)}
+    for side, bound in bounds.items():
+        parts = enumerate(parts_of(bound))
+        untyped -= {at for at, one in parts if side == "prefix" or (one and isinstance(one, str))}
+    return bool(untyped)
 
 
 def can_select_none(bounds: Mapping[str, Any], last: int) -> bool:

@@ -46,9 +46,8 @@ class Source(NamedTuple):
         is_lenient = bool(kind and stored.get("mixed"))
         return cls(alias or key, defaults, key if alias else None, is_lenient)
 
-    def dump(self, kind: str | None) -> dict[str, Any]:
-        # Without `mixed`, version 0.12.0 would give a nested float no entry instead of an error.
-        is_mixed = self.is_lenient or ("." in self.key and not kind)
+    def dump(self, kind: str | None, omits_floats: bool) -> dict[str, Any]:
+        is_mixed = self.is_lenient or ("." in self.key and not (kind or omits_floats))
         return _present(
             key=self.other_key or self.key,
             alias=self.other_key and self.key,
@@ -105,6 +104,8 @@ class Definition:
     """Whether such a record without an entry may exist."""
     not_null: bool = False
     """Whether a model allows no None in the later fields, so that they need no such entries."""
+    omits_floats: bool = False
+    """Whether a nested field lacks both a type and `mixed`, so that 0.12.0 skips its floats."""
     is_checked: bool = False
     """In a witness: whether each such record without an entry has one in the witness."""
     complete: bool = False
@@ -129,6 +130,9 @@ class Definition:
         ):
             raise TypeError("fields")
         types = body.get("types") or [None] * len(fields or ())
+        each = zip(body.get("json") or (), types, strict=False)
+        untyped = (one for one, kind in each if not (kind or one.get("time") or one.get("mixed")))
+        omits_floats = any("." in one["key"] for one in untyped)
         if sources is not None:
             types = [
                 "time" if one.get("time") or one.get("hidden_time") else kind
@@ -147,6 +151,7 @@ class Definition:
             has_nulls=has_nulls,
             has_gaps=bool(body.get("gaps")),
             not_null=bool(body.get("not_null")),
+            omits_floats=omits_floats,
             is_checked=bool(body.get("checked")),
             complete=bool(stored.get("complete")),
             was_complete=bool(stored.get("was_complete")),
@@ -158,10 +163,11 @@ class Definition:
         return {"unique": self.unique, "fields": fields}
 
     def dump(self) -> dict[str, Any]:
+        each = zip(self.json or self.unproven or (), self.types, strict=False)
+        sources = [one.dump(kind, self.omits_floats) for one, kind in each] or None
         body = _present(
             fields=self.fields and list(self.fields),
-            json=self.json and list(map(Source.dump, self.json, self.types)),
-            unproven=self.unproven and list(map(Source.dump, self.unproven, self.types)),
+            **{"json" if self.json else "unproven": sources},
             codec=self.codec,
             types=list(self.types) if any(self.types) else None,
             ignore_case=self.ignore_case or None,
@@ -215,9 +221,13 @@ class Definition:
         return {at for at, source in enumerate(self.json or ()) if source.is_lenient}
 
     @property
-    def paths(self) -> tuple[str, ...]:
+    def sources(self) -> tuple[Source, ...]:
         """Where a writer without the model puts the fields."""
-        return tuple(one.key for one in self.json or self.unproven or ()) or self.fields or ()
+        return self.json or self.unproven or tuple(map(Source, self.fields or ()))
+
+    @property
+    def paths(self) -> tuple[str, ...]:
+        return tuple(source.key for source in self.sources)
 
     def reads(self, keys: tuple[str | None, ...]) -> bool:
         """Whether it finds the fields in a record that has these keys."""
@@ -235,9 +245,6 @@ class Definition:
     def with_checks_of(self, own: Self) -> Self:
         pairs = zip_longest(self.types, own.types)
         return replace(self, types=tuple(a or (b if b in PLAIN else None) for a, b in pairs))
-
-    def without_checks(self) -> Self:
-        return replace(self, types=tuple(None if one in PLAIN else one for one in self.types))
 
     def convert(self, value: Any, name: str, unchecked: Unchecked | None = None) -> Any:
         """Apply the types and `ignore_case` to a value, or to the first parts of one."""

@@ -1,11 +1,12 @@
 """Finds *gaps*: records that an index of an earlier version omits for None in a later field.
 
-Version 0.12.0 writes them without a trace. The first search therefore gives the catalog a witness
-of the index (versions.py), in which each later gap has an entry. Searches then share one check of
-all records, and store its result in the witness. From then on, they read only the witness.
+Version 0.12.0 writes them without a trace, but it maintains every index. The first search therefore
+adds a *witness*, an index on the first field, in which each later gap has an entry. Searches then
+share one check of all records. From then on, they read only the witness.
 """
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -25,6 +26,7 @@ from kvorum.errors import (
     PermissionDenied,
 )
 from kvorum.patterns.collection.catalog import Catalog
+from kvorum.patterns.collection.definitions import Definition
 from kvorum.patterns.collection.rules import Rule, Value
 from kvorum.patterns.collection.values import TYPED, stored_parts
 from kvorum.patterns.collection.versions import WITNESS, Version
@@ -50,39 +52,47 @@ class Gaps:
         deadline: Deadline,
     ) -> None:
         self._catalog, self._kv, self._deadline = catalog, catalog.kv, deadline
-        # Version 0.12.0 converts the field of such a model for the index, but not for the witness.
-        self._version, self._selection = version, {} if rule.first_annotated else selection
+        self._version, self._selection = version, selection
         self._rule, self._codec = (rule.follower, JSON) if rule.stored.json else (rule, codec)
         self._key = f"{catalog.key}:check:{rule.name}"
-        self._witness = version.witnesses.get(rule.name)
+        self._witness = version.witness(rule.name)
         self.is_checked = bool(self._witness and self._witness.is_checked)
 
-    async def look(self) -> int | None:
-        """Raise if the checked witness has a gap. Return the revision of the read, if any."""
-        bounds: dict[str, Any] = {"index": self._rule.schema.stored_name(self._rule.name + WITNESS)}
+    async def look(self) -> set[float]:
+        """Raise if the checked witness has a gap. Return the revisions of the reads."""
+        ranges = await asyncio.gather(*map(self._look_in, self._ranges()))
+        return {one if one > 0 else math.inf for revisions in ranges for one in revisions}
+
+    def _ranges(self) -> list[dict[str, str]]:
+        """The first fields of the search, and the class in which 0.12.0 can have stored them."""
+        bounds, kind = dict[str, str](), self._rule.stored.types[0]
+        # It converts the field of a model to the type of the index, but not to that of the witness.
+        other = {"integer": "s", "text": "c"}.get(kind or "")
         for side, suffix in (("start", ""), ("end", "~")):
             given = (self._selection.get(one) for one in (side, "value", "prefix"))
-            if isinstance(bound := next(filter(None, given), None), str):
-                first = "".join(stored_parts(bound)[:1])
-                is_text = first[:1] == "d" and not (self._witness and self._witness.types[0])
-                # Without a type, the witness has a time as text.
-                if first and bound.startswith(TYPED + first) and not is_text:
+            bound = next(filter(None, given), None)
+            if isinstance(bound, str) and bound.startswith(TYPED):
+                for first in stored_parts(bound)[:1]:
                     bounds[side] = TYPED + first + suffix
-        read = partial(self._kv.list, **bounds, limit=limits.MAX_PAGE_RECORDS, keys_only=True)
-        cursor = None
-        while True:
-            page = await read(cursor=cursor, timeout=self._deadline.left())
+                    other = "s" if first[0] == "d" and not kind else other
+        return [bounds, {"prefix": TYPED + other}] if bounds and other else [bounds]
+
+    async def _look_in(self, bounds: dict[str, Any]) -> list[int]:
+        read = partial(self._kv.list, index=self._rule.index + WITNESS, keys_only=True, **bounds)
+        cursor, revisions, left = None, list[int](), self._deadline.left
+        while cursor or not revisions:
+            page = await read(limit=limits.MAX_PAGE_RECORDS, cursor=cursor, timeout=left())
             if not all(self._rule.entries_in(one.index_entries) for one in page):
                 raise self._rule.incomplete(f"can lack {_RECORDS}")
-            if page.complete:
-                return page.revision if cursor is None and page.revision > 0 else None
-            cursor = page.cursor
+            revisions.append(page.revision)
+            cursor = None if page.complete else page.cursor
+        return revisions
 
-    async def try_look(self) -> int | None:
+    async def try_look(self) -> set[float]:
         """Like `look`, for a version that may be outdated."""
         with suppress(KvorumError):
             return await self.look()
-        return None
+        return {math.inf}
 
     async def check(self, revision: int) -> bool:
         """Return True if the catalog has changed, and False if this revision had no gap.
@@ -90,7 +100,7 @@ class Gaps:
         A program that cannot store the check looks at one page, for each search.
         """
         rule, left = self._rule, self._deadline.left
-        can_have_witness = self._version.witness_for(rule.name) is not None
+        can_have_witness = self._version.new_witness(rule.name) is not None
         try:
             if not (self._witness and self._witness.has_gaps):
                 if can_have_witness and await self._in_turn():
@@ -120,14 +130,14 @@ class Gaps:
         catalog, name = self._catalog, self._rule.name
         while catalog.may_write:
             version = await catalog.read(self._deadline)
-            witness = version.witnesses.get(name)
+            witness = version.witness(name)
             if witness and (witness.is_checked or witness.has_gaps):
                 return True
             try:
                 if witness:
-                    await self._step(version)
-                elif new := version.witness_for(name):
-                    await catalog.store(version.with_witness(name, new), self._deadline)
+                    await self._step(version, witness)
+                elif new := version.new_witness(name):
+                    await catalog.store(version.with_index(name + WITNESS, new), self._deadline)
                 else:
                     return version.revision != self._version.revision
             except Conflict:
@@ -139,7 +149,7 @@ class Gaps:
                 return False
         return False
 
-    async def _step(self, version: Version) -> None:
+    async def _step(self, version: Version, witness: Definition) -> None:
         """Check the next records, or wait while another search does. The lease only saves work."""
         await enter_event_loop()
         kv, key, left, name = self._kv, self._key, self._deadline.left, self._rule.name
@@ -157,9 +167,11 @@ class Gaps:
         if cursor and not has_gaps:
             atomic.put(key, {"version": str(version.revision), "cursor": cursor}, type="json")
         else:
-            witness = replace(version.witnesses[name], has_gaps=has_gaps, is_checked=not has_gaps)
+            witness = replace(witness, has_gaps=has_gaps, is_checked=not has_gaps)
             with suppress(Conflict):
-                await self._catalog.store(version.with_witness(name, witness), self._deadline)
+                await self._catalog.store(
+                    version.with_index(name + WITNESS, witness), self._deadline
+                )
             atomic.delete(key)
         await atomic.commit(timeout=left())
 
@@ -172,6 +184,6 @@ class Gaps:
         without = (one for one in page if not rule.entries_in(one.index_entries))
         values = (Value(one.key, one.value, self._codec) for one in filter(is_record, without))
         with suppress(DecodeError, IndexRequired, InvalidArgument):
-            has_gap = any(map(rule.with_nulls.index_entries, values))
+            has_gap = any(map(rule.index_entries, values))
             return has_gap, None if page.complete else page.cursor
         return True, None

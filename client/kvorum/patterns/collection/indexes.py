@@ -15,7 +15,6 @@ from kvorum.patterns.collection.values import (
     TYPES,
     IndexValue,
     encode,
-    has_none,
     parts_of,
     type_name,
 )
@@ -66,10 +65,6 @@ class Index:
     """Whether writes and searches treat text that differs only in case as equal."""
 
     unique: ClassVar[bool] = False
-
-    def __setstate__(self, state: list[Any]) -> None:
-        """Apply the defaults to pickles of versions that had only `by`."""
-        Index.__init__(self, **dict(zip(("by", "type", "ignore_case"), state, strict=False)))
 
     @property
     def fields(self) -> list[str] | None:
@@ -148,21 +143,6 @@ class Schema:
     def stored_name(self, index: str) -> str:
         """The name of an index in the store. It differs between collections."""
         return self.prefix + index
-
-    def index_entries_in(
-        self,
-        index: str,
-        values: Iterable[IndexValue],
-        unique: bool,
-        convert: Callable[[Any, str], Any] = lambda value, _: value,
-    ) -> list[IndexedValue]:
-        """The entries of a record in one index, without duplicates."""
-        found: dict[str, IndexedValue] = {}
-        for value in values:
-            text = encode(convert(value, index), index)
-            entry = IndexEntry(self.prefix + index, text, unique and not has_none(value))
-            found[text] = IndexedValue(index, value, entry)
-        return list(found.values())
 
     def entries_of(
         self, places: Iterable[IndexedValue], kept: Iterable[IndexEntry] = ()
@@ -328,6 +308,19 @@ def _nested(value: Any, path: str, defaults: tuple[Any, ...], must_exist: bool) 
         return [one for field in found for one in values_of([field])]
     is_scalar = value is None or isinstance(value, str | int | float)
     return None if is_scalar else field_of(value, path, defaults, must_exist)
+
+
+def has_nested(record: Mapping[str, Any], path: str) -> bool:
+    head, _, rest = path.partition(".")
+    inner = record.get(head)
+    return isinstance(inner, Mapping) and (rest in inner or has_nested(inner, rest))
+
+
+def is_hidden(record: Any, path: str) -> bool:
+    """Whether the record has the path as a flat key, and a nested field with another value."""
+    head, _, rest = path.partition(".")
+    has_both = isinstance(record, Mapping) and path in record and has_nested(record, path)
+    return has_both and bool(field_of(record[head], rest) != record[path])
 
 
 def values_of(fields: list[Any]) -> list[Any]:

@@ -6,6 +6,7 @@ the catalog is read at the same time.
 """
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from datetime import datetime
@@ -16,7 +17,12 @@ from kvorum.entry import Entry, Page
 from kvorum.errors import IndexIncomplete, InvalidArgument, PermissionDenied
 from kvorum.patterns.collection.bounds import Bounds, in_other_class
 from kvorum.patterns.collection.catalog import Catalog
-from kvorum.patterns.collection.coverage import can_select_none, problem_of
+from kvorum.patterns.collection.coverage import (
+    LACKS_FLOATS,
+    can_select_float,
+    can_select_none,
+    problem_of,
+)
 from kvorum.patterns.collection.gaps import Gaps
 from kvorum.patterns.collection.rules import Rule
 from kvorum.patterns.collection.values import TYPED, encode, parts_of, time_mismatch
@@ -77,10 +83,9 @@ async def search(
 
     def gaps_in(version: Version) -> Gaps | None:
         stored = version.indexes.get(name)
-        rule = rule_in(version) if stored and stored.may_have_gaps else None
-        if not (
-            rule and rule.may_have_gaps and can_select_none(bounds, len(rule.stored.types) - 1)
-        ):
+        if not (stored and stored.may_have_gaps and can_select_none(bounds, len(stored.types) - 1)):
+            return None
+        if (rule := rule_in(version)).own and rule.own.not_null and not stored.has_gaps:
             return None
         return Gaps(
             catalog, version, rule, select(version), codec=codec_of(catalog.type), deadline=deadline
@@ -124,7 +129,10 @@ async def list_index(
         texts = {n: b for n, b in bounds.items() if b and isinstance(b, str) and b[0] != TYPED}
         if stored is None or not stored.is_wrapped:
             return bounds
-        converted = Bounds(Rule(catalog.schema, name, stored, None), texts).converted
+        rule = Rule(catalog.schema, name, stored, None)
+        if bounds.get("value") is None and can_select_float(rule, texts):
+            raise rule.incomplete(LACKS_FLOATS)
+        converted = Bounds(rule, texts).converted
         return bounds | {side: encode(bound, name) for side, bound in converted.items()}
 
     def gaps_in(version: Version) -> Gaps | None:
@@ -160,7 +168,7 @@ async def _read_whole(
     await enter_event_loop()
     looked: Version | None = None
     while True:
-        known, gaps, early = catalog.version, None, None
+        known, gaps, early = catalog.version, None, {math.inf}
         with suppress(IndexIncomplete, InvalidArgument, _Unplanned):
             gaps = known and gaps_in(known)
         read = _read(catalog, select, deadline, options)
@@ -169,12 +177,12 @@ async def _read_whole(
         else:
             page, version = await read
         if version is not known or not gaps:
-            gaps, early = gaps_in(version), None
-        if not gaps or early == page.revision:
+            gaps, early = gaps_in(version), {math.inf}
+        if not gaps or early == {page.revision}:
             return page, version
         if gaps.is_checked:
-            has_looked = looked is version or (early is not None and early < page.revision)
-            if await gaps.look() == page.revision or has_looked:
+            has_looked = looked is version or max(early) <= page.revision
+            if await gaps.look() == {page.revision} or has_looked:
                 return page, version
             looked = version
         elif not await gaps.check(page.revision):

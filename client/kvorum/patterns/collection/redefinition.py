@@ -62,7 +62,7 @@ class Redefinition:
             new, old, twin = during[name], self._stored[name], self._stored.get(name + TWIN)
             has_twin = twin and twin.complete and _reading(twin) == _reading(new)
             if name not in different or _reading(new) == _reading(old):
-                has_gaps = new.has_nulls and self._rules[name].may_have_gaps
+                has_gaps = new.has_nulls and old.may_have_gaps
                 during[name] = replace(self._for_both_models(name, new), has_gaps=has_gaps)
             elif has_twin or not old.unique or name.endswith(TWIN):
                 during[name] = replace(new, complete=False, was_complete=not new.is_new)
@@ -104,7 +104,7 @@ class Redefinition:
             new = (found.stored if stored.is_open else stored).with_checks_of(own)
         has_nulls = own.has_nulls or stored.has_nulls or stored.has_gaps
         not_null = (own.not_null or stored.not_null) and not has_nulls
-        return replace(new, has_nulls=has_nulls, not_null=not_null)
+        return replace(new, has_nulls=has_nulls, not_null=not_null, omits_floats=False)
 
     def _has_successor(self, rule: Rule) -> bool:
         """Whether the program has the same index under a new name, as in a rolling deploy."""

@@ -19,9 +19,10 @@ other run gets a `Conflict`.
 import asyncio
 import json
 import secrets
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Final
 
 from kvorum import keys
@@ -40,6 +41,7 @@ from kvorum.errors import (
     UniqueViolation,
 )
 from kvorum.limits import DEFAULT_TIMEOUT_SECONDS
+from kvorum.patterns.collection.bulk import _all
 from kvorum.patterns.collection.catalog import Catalog
 from kvorum.patterns.collection.definitions import Definition
 from kvorum.patterns.collection.factories import with_generated_fields
@@ -207,7 +209,7 @@ class Reindexing:
                 left = stored.value
         self._cursor, self._seen, self._changed = left["cursor"], left["seen"], left["changed"]
         binding = frozenset(own) | {name for name, one in others.items() if not one.complete}
-        begun = Version(0, others | own, binding, {"run": self._id}, version.witnesses)
+        begun = Version(0, others | own, binding, {"run": self._id})
         return (await self._save(begun)).put(self._catalog.key, begun.dump(), type="json")
 
     async def _save(self, version: Version) -> Atomic:
@@ -219,7 +221,7 @@ class Reindexing:
         """An index with conflicts stays binding only if it has been complete before."""
         self._require_own(version)
         conflicted = {indexed.index for indexed in self._rivals}
-        indexes = dict(version.binding)
+        indexes = dict(version.indexes)
         for name in self._own | (conflicted & indexes.keys()):
             index, is_right = indexes[name], name not in conflicted
             indexes[name] = replace(
@@ -238,7 +240,7 @@ class Reindexing:
 
     def _ending(self, version: Version, indexes: dict[str, Definition]) -> Atomic:
         damaged = frozenset(name for name, one in indexes.items() if one.was_complete)
-        ended = Version(0, indexes, damaged, {} if damaged else None, version.witnesses)
+        ended = Version(0, indexes, damaged, {} if damaged else None)
         atomic = self._kv.atomic().delete(self._progress_key)
         return atomic.put(self._catalog.key, ended.dump(), type="json")
 
@@ -256,14 +258,9 @@ class Reindexing:
         """Find out which of the stored conflicts still exist, and delete the others."""
         self._rivals.clear()
         cursor, is_complete = None, False
+        read = partial(self._kv.list, self._conflicts, limit=PAGE_RECORDS, type="json")
         while not is_complete:
-            page = await self._kv.list(
-                self._conflicts,
-                limit=PAGE_RECORDS,
-                cursor=cursor,
-                type="json",
-                timeout=self._timeout,
-            )
+            page = await read(cursor=cursor, timeout=self._timeout)
             await _all(self._repair(conflict.value, None) for conflict in page)
             cursor, is_complete = page.cursor, page.complete
 
@@ -348,16 +345,6 @@ class Reindexing:
             index, value = indexed.index.removesuffix(TWIN), str(indexed.value)
             conflicts += (UniqueConflict(index, value, one, owner) for one in others)
         return Reindexed(self._seen, self._total, self._changed, tuple(conflicts))
-
-
-async def _all(calls: Iterable[Coroutine[Any, Any, None]]) -> None:
-    await enter_event_loop()
-    try:
-        async with asyncio.TaskGroup() as group:
-            for call in calls:
-                group.create_task(call)
-    except ExceptionGroup as errors:
-        raise errors.exceptions[0] from None
 
 
 def _put_with(atomic: Atomic, stored: Entry[bytes], entries: list[IndexEntry]) -> None:

@@ -1,13 +1,11 @@
 """How a program computes the entries of a record in one index.
 
-`Role` has the cases, in the order of the rules in docs/architecture/catalog.md. All of them apply
-the types of the catalog. Only the `type` of an `Index` refuses the text or the integers of a model.
+docs/architecture/catalog.md has the rules. Each program applies the types of the catalog. Only the
+`type` of an `Index` refuses the text or the integers of a model.
 """
 
 from collections.abc import Container, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import replace
-from enum import Enum, auto
 from functools import cached_property
 from typing import Any, Final
 
@@ -16,10 +14,9 @@ from kvorum.entry import IndexEntry
 from kvorum.errors import DecodeError, IndexIncomplete, IndexRequired, InvalidArgument
 from kvorum.patterns.collection.declarations import Declaration
 from kvorum.patterns.collection.definitions import REQUIRED, Definition, Source, Unchecked
-from kvorum.patterns.collection.flat_keys import is_hidden
-from kvorum.patterns.collection.indexes import IndexedValue, Schema, field_of, values_of
-from kvorum.patterns.collection.values import has_none
-from kvorum.patterns.collection.versions import WITNESS, Version
+from kvorum.patterns.collection.indexes import IndexedValue, Schema, field_of, is_hidden, values_of
+from kvorum.patterns.collection.values import encode, has_none
+from kvorum.patterns.collection.versions import WITNESS
 
 _SCALARS: Final = frozenset((str, int, bool, float, type(None)))
 
@@ -54,19 +51,6 @@ class Value:
         return Value(self.key, self.data, self.codec, decode_value(self.data, self.codec, self.key))
 
 
-class Role(Enum):
-    """How the declarations of a program relate to an index of the catalog."""
-
-    OWNER = auto()
-    """It defines the index, and reads the fields of its own objects or calls its function."""
-    FOLLOWER = auto()
-    """It lacks the index, and follows the stored definition or gets `IndexRequired`."""
-    OTHER_INDEX = auto()
-    """Its `Index` of this name has other arguments. It writes like a follower."""
-    OTHER_MODEL = auto()
-    """It defines the index, but its model has other types. The entries come from the JSON."""
-
-
 class Rule:
     """One index, as one program writes and searches it.
 
@@ -78,18 +62,22 @@ class Rule:
         self, schema: Schema, name: str, stored: Definition, declared: Declaration | None
     ) -> None:
         self.schema, self.name, self.stored, self.declared = schema, name, stored, declared
-        self.own = own = declared.definition if declared else None
-        self.model = declared.model if declared else ()
-        self.may_differ = bool(declared and declared.may_differ)
+        self.index = schema.stored_name(name)
+        own, self.model, self.may_differ = declared or (None, (), False)
+        self.own = own
         self.is_certain = True
         """False if `stored` is an assumption (samples.py). Trusted entries are then preferred."""
-        self.role = self._role()
-        self.is_defined = self.role in (Role.OWNER, Role.OTHER_MODEL)
-        self.definition = stored.with_checks_of(own) if own and self.is_defined else stored
-        self.may_have_gaps = stored.has_gaps or (
-            stored.may_have_gaps and not (own and own.not_null)
-        )
-        """Whether a record with None in a later field may lack its entry (gaps.py)."""
+        self.is_defined = bool(own and self._reads_same(own) and self.given.encodes_like(stored))
+        """Whether the `Index` of the program is the stored one. If not, it follows the catalog."""
+        self.definition, self.has_other_types = stored, False
+        """If the model has other types than the catalog, the entries come from the JSON."""
+        if own and self.is_defined:
+            # The catalog would not find a field that a written model stores under an alias.
+            is_in_json = bool(stored.json and (not own.json or stored.reads(own.keys)))
+            self.has_other_types = is_in_json and not own.encodes_like(stored)
+            self.definition = stored.with_checks_of(own)
+        self.is_owner = self.is_defined and not self.has_other_types
+        """Whether the program reads the fields of its own objects, or calls its function."""
         self.probed = set[int]()
         """The positions of the fields whose validators amendments.py has tried."""
         self._sources = stored.json or tuple(map(Source, stored.fields or ()))
@@ -104,17 +92,7 @@ class Rule:
         """The rule of a program that lacks the index."""
         return Rule(self.schema, self.name, self.stored, None)
 
-    def _role(self) -> Role:
-        own, stored = self.own, self.stored
-        if own is None:
-            return Role.FOLLOWER
-        if not (self._reads_same_fields(own) and self.given.encodes_like(stored)):
-            return Role.OTHER_INDEX
-        # The catalog would not find a field that a written model stores under an alias.
-        is_in_json = stored.json and (not own.json or stored.reads(own.keys))
-        return Role.OTHER_MODEL if is_in_json and not own.encodes_like(stored) else Role.OWNER
-
-    def _reads_same_fields(self, own: Definition) -> bool:
+    def _reads_same(self, own: Definition) -> bool:
         """The keys in the JSON identify the fields. Their names count only if keys are unknown."""
         stored, keys = self.stored, tuple(field.key for field in self.model)
         if (own.codec == JSON.name and stored.json) or (stored.codec == JSON.name and own.json):
@@ -153,12 +131,10 @@ class Rule:
         """The end of an error message, if the program declares something else than the catalog."""
         if self.own is None or (self.is_defined and self.own.encodes_like(self.stored)):
             return ""
-        advice = "give the new index another name and call reindex"
-        if self.has_same_arguments:
-            advice = "call reindex"
+        rename = "" if self.has_same_arguments else "give the new index another name and "
         return (
             f". The catalog has {self.stored}, but this program declares {self.own}: declare the "
-            f"same, or {advice}"
+            f"same, or {rename}call reindex"
         )
 
     @property
@@ -188,10 +164,8 @@ class Rule:
         positions = range(len(self.stored.fields or ()))
         if not (self.own and self.is_defined):
             return dict.fromkeys(positions)
-        given, has_changed = self.given.types, self.role is Role.OTHER_MODEL
-        return {
-            at: self.own.types[at] if has_changed else None for at in positions if not given[at]
-        }
+        annotated = self.own.types if self.has_other_types else self.given.types
+        return {at: annotated[at] for at in positions if not self.given.types[at]}
 
     @cached_property
     def _lenient(self) -> Unchecked:
@@ -202,55 +176,28 @@ class Rule:
     ) -> list[IndexedValue]:
         """Raises `IndexRequired`, or `InvalidArgument` if the program defines the index."""
         lacks_type = value.codec is JSON and self.stored.codec not in (None, JSON.name)
-        if self.role is Role.OWNER and not lacks_type:
+        if self.is_owner and not lacks_type:
             return self._by_program(value, kept)
-        index = self.schema.stored_name(self.name)
-        if self.role is not Role.FOLLOWER or not (trusted is None or index in trusted):
+        if self.own or not (trusted is None or self.index in trusted):
             return self._by_catalog(value, kept)
         if self.is_certain:
             with suppress(IndexRequired):
                 return self._by_catalog(value, kept)
-        return [IndexedValue(self.name, str(one.value), one) for one in kept if one.index == index]
+        given = (one for one in kept if one.index.removesuffix(WITNESS) == self.index)
+        return [IndexedValue(self.name, str(one.value), one) for one in given]
 
     def entries_in(self, stored: Iterable[IndexEntry]) -> set[IndexEntry]:
-        """Those of the entries of a record that belong to this index."""
-        index = self.schema.stored_name(self.name)
-        return {one for one in stored if one.index == index}
-
-    def leaves_out(self, value: Value) -> bool:
-        """Whether a record without an entry lacks it only because a later field is None."""
-        try:
-            return bool(self.with_nulls.index_entries(value))
-        except (IndexRequired, InvalidArgument):  # Its other fields have another type.
-            return self.stored.json is not None
-
-    @property
-    def first_annotated(self) -> str | None:
-        """The type of the first field in the model, if the index converts it to another one."""
-        kind = self.unchecked.get(0) if self.role is Role.OTHER_MODEL else None
-        return kind if kind and self.stored.types[0] not in (None, kind) else None
-
-    def witness_entries(self, version: Version, value: Value) -> list[IndexedValue]:
-        """They begin like the entries that the record lacks in this index (gaps.py)."""
-        if (witness := version.witnesses.get(self.name)) is None:
-            return []
-        rule = Rule(self.schema, self.name + WITNESS, witness, None)
-        if kind := self.first_annotated:
-            return rule._encode(values_of(rule._fields(value.document)), {0: kind, 1: kind})
-        return rule.index_entries(value)
-
-    @cached_property
-    def with_nulls(self) -> "Rule":
-        return self.under(replace(self.stored, has_nulls=True))
+        """Those of the entries of a record that belong to this index, and not to its witness."""
+        return {one for one in stored if one.index == self.index}
 
     def _by_program(self, value: Value, kept: Iterable[IndexEntry]) -> list[IndexedValue]:
         """Refuses entries that the next update would lose."""
         if value.codec is JSON and value.kind is dict and self.stored.json:
             fields = self._fields(value.given)
             if _SCALARS.issuperset(map(type, fields)):  # JSON returns them unchanged.
-                return self._checked(values_of(fields), kept)
+                return self._checked(value.given, values_of(fields), kept)
         values = self._values(value.given, value.codec)
-        computed = self._of_record(value.given, values, kept)
+        computed = self._checked(value.given, values, kept)
         if self.model and not self.may_differ:
             return computed  # The codec of a model has already compared the fields.
         try:
@@ -271,11 +218,11 @@ class Rule:
             if stored.json:
                 is_object = isinstance(value.document, dict)
                 values = values_of(self._fields(value.document)) if is_object else []
-                if self.role is Role.OTHER_MODEL:
+                if self.has_other_types:
                     return self._encode(values, self.unchecked)
-                return self._checked(values, kept)
+                return self._checked({}, values, kept)
             if stored.fields and stored.codec == value.codec.name != JSON.name:
-                return self._of_record(value.decoded, values_of(self._fields(value.decoded)), kept)
+                return self._checked(value.decoded, values_of(self._fields(value.decoded)), kept)
         except (DecodeError, InvalidArgument) as error:
             if self.is_defined:
                 raise InvalidArgument(error.message + self.contradiction) from None
@@ -319,34 +266,32 @@ class Rule:
                 )
         return fields
 
-    def _of_record(
+    def _checked(
         self, record: Any, values: list[Any], kept: Iterable[IndexEntry]
     ) -> list[IndexedValue]:
-        if isinstance(record, Mapping):
-            return self._checked(values, kept)
-        return self._encode(values, self.unchecked)
-
-    def _checked(self, values: list[Any], kept: Iterable[IndexEntry]) -> list[IndexedValue]:
         """Without the model, a value of another type must already have its entry."""
+        if not isinstance(record, (dict, Mapping)):  # The test for `dict` is faster.
+            return self._encode(values, self.unchecked)
         try:
             return self._encode(values, self._lenient)
         except InvalidArgument:
             for annotated in (None, "text", "integer", "decimal"):
                 with suppress(InvalidArgument):
                     computed = self._encode(values, dict.fromkeys(self.unchecked, annotated))
-                    if entry_set(computed).issubset(kept):
+                    if self.entries_in(entry_set(computed)).issubset(kept):
                         return computed
             raise
 
     def _encode(self, values: list[Any], unchecked: Unchecked | None = None) -> list[IndexedValue]:
-        if self.stored.omits_nulls:
-            values = [one for one in values if not has_none(one)]
-        return self.schema.index_entries_in(
-            self.name,
-            values,
-            self.stored.unique,
-            lambda one, name: self.definition.convert(one, name, unchecked),
-        )
+        """If the index has no entries with None, such an entry goes to its witness (gaps.py)."""
+        found: dict[str, IndexedValue] = {}
+        for value in values:
+            text = encode(self.definition.convert(value, self.name, unchecked), self.name)
+            is_whole = not has_none(value)
+            index = self.index + WITNESS if not is_whole and self.stored.omits_nulls else self.index
+            entry = IndexEntry(index, text, self.stored.unique and is_whole)
+            found[text] = IndexedValue(self.name, value, entry)
+        return list(found.values())
 
     def required(self, reason: str) -> IndexRequired:
         return IndexRequired(

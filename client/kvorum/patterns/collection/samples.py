@@ -16,6 +16,7 @@ from kvorum.errors import DecodeError, IndexRequired, PermissionDenied
 from kvorum.kv import KV
 from kvorum.patterns.collection.definitions import Definition, Source
 from kvorum.patterns.collection.rules import Rule, Value, entry_set
+from kvorum.patterns.collection.values import PLAIN
 from kvorum.toolkit import Deadline
 
 
@@ -33,9 +34,8 @@ async def resolved(kv: KV, rule: Rule, codec: Codec[Any], written: Any, deadline
     """Return a rule that gives a stored record its entries. Otherwise only the owner can write."""
     if not (choices := _readings(rule, codec, written)):
         return rule
-    index = rule.schema.stored_name(rule.name)
     try:
-        page = await kv.list(index=index, limit=1, type="bytes", timeout=deadline.left())
+        page = await kv.list(index=rule.index, limit=1, type="bytes", timeout=deadline.left())
     except PermissionDenied:  # A role can cover only some of the records.
         return rule
     if not page.entries:
@@ -57,9 +57,8 @@ def _readings(rule: Rule, codec: Codec[Any], written: Any) -> list[Definition]:
         return [stored] if stored.codec == codec.name and not own else []
     if own and (own.codec or rule.may_differ):
         return []
-    sources = stored.unproven or tuple(map(Source, stored.fields or ()))
     times = product(*([kind] if kind else [None, "time"] for kind in stored.types))
-    choices = [replace(stored, json=sources, unproven=None, types=types) for types in times]
+    choices = [replace(stored, json=stored.sources, unproven=None, types=types) for types in times]
     if own:  # Nothing shows that the other writers have known the defaults of a model.
         types = tuple(kind or other for kind, other in zip(stored.types, own.types, strict=True))
         choices.append(replace(choices[0], json=tuple(map(Source, own.keys)), types=types))
@@ -70,9 +69,9 @@ def _readings(rule: Rule, codec: Codec[Any], written: Any) -> list[Definition]:
 
 def explains(rule: Rule, choice: Definition, record: Entry[bytes], codec: Codec[Any]) -> bool:
     """Whether a writer that follows the definition gives a stored record the entries it has."""
-    reader = Rule(rule.schema, rule.name, choice.without_checks(), None)
-    try:
-        computed = reader.index_entries(Value(record.key, record.value, codec))
-    except IndexRequired:
-        return False
-    return entry_set(computed) == rule.entries_in(record.index_entries)
+    encodings = tuple(None if one in PLAIN else one for one in choice.types)
+    reader = Rule(rule.schema, rule.name, replace(choice, types=encodings), None)
+    with suppress(IndexRequired):
+        computed = entry_set(reader.index_entries(Value(record.key, record.value, codec)))
+        return rule.entries_in(computed) == rule.entries_in(record.index_entries)
+    return False

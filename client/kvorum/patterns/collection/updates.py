@@ -10,12 +10,22 @@ from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from inspect import isawaitable
-from typing import Any, Final
+from typing import Any, Final, cast
 
-from kvorum.codecs import JSON, Codec, decode_value, encode_value, is_model
+from kvorum.codecs import (
+    JSON,
+    Codec,
+    ModelCodec,
+    Shape,
+    codec_of,
+    decode_value,
+    encode_value,
+    is_model,
+    shape_of,
+)
 from kvorum.errors import DecodeError, InvalidArgument
-from kvorum.patterns.collection.flat_keys import has_nested
-from kvorum.patterns.collection.patches import patched
+from kvorum.patterns.collection.indexes import field_of, has_nested
+from kvorum.patterns.collection.model_fields import field_in
 from kvorum.patterns.collection.rules import Value
 
 
@@ -79,10 +89,18 @@ class Update:
         except InvalidArgument:
             if not (is_model(self.before) or dataclasses.is_dataclass(self.before)):
                 raise
-        return self.to(patched(self.before, fields, self._key))
+        return self.to(_patched(self.before, fields, self._key))
 
     def by_function(self, change: object) -> Value:
-        return self.to(_call(change, self.before))
+        if not callable(change):
+            kind = change.__class__.__name__
+            raise InvalidArgument(f"an update needs a mapping of fields or a function, not {kind}")
+        if (changed := change(self.before)) is None or isawaitable(changed):
+            raise InvalidArgument(
+                "the function of an update must return the new value, not "
+                f"{changed.__class__.__name__}"
+            )
+        return self.to(changed)
 
 
 def _with_unknown(stored: Any, seen: Any, new: Any, *, is_top: bool = True) -> Any:
@@ -108,14 +126,36 @@ def _with_unknown(stored: Any, seen: Any, new: Any, *, is_top: bool = True) -> A
             return new
 
 
-def _call(change: object, value: Any) -> Any:
-    if not callable(change):
-        kind = change.__class__.__name__
-        raise InvalidArgument(f"an update needs a mapping of fields or a function, not {kind}")
-    if (changed := change(value)) is None or isawaitable(changed):
-        kind = changed.__class__.__name__
-        raise InvalidArgument(f"the function of an update must return the new value, not {kind}")
-    return changed
+def _patched(record: Any, fields: Mapping[Any, Any], key: str) -> Any:
+    """Let a model validate the fields in its JSON, and refuse the keys that it would ignore."""
+    kind, document = record.__class__, JSON.decode(encode_value(record, JSON, key))
+    shape, declared = shape_of(kind) or Shape(), list[str]()
+    for name in sorted(fields, key=str):  # An object comes before its fields.
+        field = field_in(shape, str(name))
+        try:
+            if field.exists and field.key:
+                document = _with_key(document, field.key, fields[name], may_add=True)
+                declared.append(str(name))
+            else:  # It can be an alias.
+                document = _with_key(document, str(name), fields[name], may_add=False)
+        except KeyError:
+            raise InvalidArgument(
+                f"{kind.__name__} does not accept these fields or their values: {name}"
+            ) from None
+    after = cast("ModelCodec[Any]", codec_of(kind)).validate(document, key)
+    for name in declared:  # It can belong to another class of a union.
+        field_of(after, name, must_exist=True)
+    return after
+
+
+def _with_key(document: Any, path: str, value: Any, *, may_add: bool) -> dict[str, Any]:
+    if not isinstance(document, Mapping):
+        raise KeyError(path)
+    head, _, rest = path.partition(".")
+    if path in document or (may_add and not rest):
+        return {**document, path: value}
+    inner = {} if document[head] is None else document[head]
+    return {**document, head: _with_key(inner, rest, value, may_add=may_add)}
 
 
 def with_paths(value: Any, fields: Mapping[Any, Any], paths: set[str] | None) -> Any:

@@ -137,14 +137,6 @@ def stored_parts(stored: str) -> list[str]:
     return re.findall(_STORED_PART, stored[1:]) if stored.startswith(TYPED) else ["t" + stored]
 
 
-def text_at(stored: str, at: int) -> tuple[str, str]:
-    """What comes before a part in the stored form of a value, and this part if it is text."""
-    if not stored.startswith(TYPED):
-        return "", stored
-    found = re.match(f"({TYPED}(?:{_STORED_PART}){{{at}}})s([^\0]*)", stored)
-    return (found[1], found[2]) if found else ("", "")
-
-
 def is_like_time(part: object) -> bool:
     """Whether it is text that begins with a date, or that is a year."""
     return isinstance(part, str) and _LIKE_TIME.match(part) is not None

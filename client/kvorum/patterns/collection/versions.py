@@ -1,14 +1,4 @@
-"""One version of the catalog of a collection, and its stored form (docs/patterns/protocol.md).
-
-An index has one of three states:
-
-    not binding   Only the programs that define it write its entries.
-    building      It is in `reindexing`. Every writer maintains it, but nobody may search it.
-    complete      Every writer maintains it, and it contains every record.
-
-The *witness* of an index has its first field twice, so that their entries begin alike (gaps.py).
-Version 0.12.0 maintains it like any index. This version gives only a gap an entry in it.
-"""
+"""One version of the catalog of a collection, and its stored form (docs/patterns/protocol.md)."""
 
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -17,10 +7,10 @@ from typing import Any, Final, Self
 from kvorum.codecs import JSON, decode_value
 from kvorum.entry import Entry
 from kvorum.errors import DecodeError
-from kvorum.patterns.collection.definitions import Definition
+from kvorum.patterns.collection.definitions import Definition, Source
 
 WITNESS: Final = "@witness"
-"""The end of the name of a witness."""
+"""The end of the name of a witness (gaps.py)."""
 
 
 @dataclass(frozen=True)
@@ -31,10 +21,11 @@ class Version:
     """The revision of its key, which each write checks. 0 if the key is absent."""
     indexes: dict[str, Definition] = field(default_factory=dict[str, Definition])
     building: frozenset[str] = frozenset()
+    """The indexes that every writer maintains for a run of `reindex`."""
     run: dict[str, Any] | None = None
     """The other fields of `reindexing`."""
-    witnesses: dict[str, Definition] = field(default_factory=dict[str, Definition])
-    """By the names of their indexes."""
+    data: bytes | None = None
+    """What is stored. A store that was restored can have other content at the same revision."""
 
     @classmethod
     def parse(cls, entry: Entry[bytes] | None) -> Self:
@@ -57,47 +48,43 @@ class Version:
         for name, index in building.items():  # Early catalogs have new indexes only here.
             if name not in indexes or indexes[name].brief() != index.brief():
                 indexes[name] = replace(index, complete=False)
-        names = [name for name in indexes if name.endswith(WITNESS)]
-        witnesses = {name.removesuffix(WITNESS): indexes.pop(name) for name in names}
-        return cls(entry.revision, indexes, frozenset(building), run, witnesses).fitted()
+        return cls(entry.revision, indexes, frozenset(building), run, entry.value)
 
     def dump(self) -> dict[str, Any]:
+        """Leaves out the witnesses whose indexes have changed."""
         building = {name: self.indexes[name].brief() for name in sorted(self.building)}
-        witnesses = {name + WITNESS: one for name, one in self.fitted().witnesses.items()}
-        return {
-            "indexes": {name: index.dump() for name, index in (self.indexes | witnesses).items()},
-            "reindexing": None if self.run is None else {"indexes": building, **self.run},
+        indexes = {
+            name: index.dump()
+            for name, index in self.indexes.items()
+            if not name.endswith(WITNESS) or self.witness(name.removesuffix(WITNESS))
         }
+        run = None if self.run is None else {"indexes": building, **self.run}
+        return {"indexes": indexes, "reindexing": run}
 
     @cached_property
     def binding(self) -> dict[str, Definition]:
-        """The indexes that every writer has to maintain."""
+        """The indexes whose entries each write needs."""
         return {
             name: index
             for name, index in self.indexes.items()
-            if index.complete or name in self.building
+            if (index.complete or name in self.building) and not name.endswith(WITNESS)
         }
 
-    def witness_for(self, name: str) -> Definition | None:
-        """A new witness. None if the index needs none, or if not every writer could compute it."""
+    def new_witness(self, name: str) -> Definition | None:
+        """None if the index needs no witness, or if not every writer could compute it."""
         index = self.indexes.get(name)
         if not (index and index.complete and index.may_have_gaps and index.json and index.fields):
             return None
-        source = index.json[0]._replace(is_lenient=bool(index.types[0]))
-        fields, types = index.fields[:1] * 2, index.types[:1] * 2
-        return Definition(False, fields, types, index.ignore_case, (source,) * 2, complete=True)
+        # The empty second part makes the entries tuples, which begin like those of the index.
+        sources = index.json[0]._replace(is_lenient=bool(index.types[0])), Source(WITNESS, ("",))
+        fields, types = index.fields[:1] * 2, (index.types[0], None)
+        return Definition(False, fields, types, index.ignore_case, sources, complete=True)
 
-    def fitted(self) -> Self:
-        """Remove the witnesses whose indexes have changed."""
-        witnesses = {
-            name: one
-            for name, one in self.witnesses.items()
-            if replace(one, has_gaps=False, is_checked=False) == self.witness_for(name)
-        }
-        return replace(self, witnesses=witnesses)
-
-    def with_witness(self, name: str, witness: Definition) -> Self:
-        return replace(self, witnesses={**self.witnesses, name: witness})
+    def witness(self, name: str) -> Definition | None:
+        """The stored witness, if it was made for the index as it is defined in this version."""
+        found = self.indexes.get(name + WITNESS)
+        as_new = found and replace(found, has_gaps=False, is_checked=False)
+        return found if as_new == self.new_witness(name) else None
 
     def with_index(self, name: str, index: Definition) -> Self:
         return replace(self, indexes={**self.indexes, name: index})

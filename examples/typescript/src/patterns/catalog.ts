@@ -15,7 +15,6 @@ import {
   fits,
   type Indexes,
   isWitnessOf,
-  leavesOut,
   parse,
   type StoredDefinition,
   valuesOf,
@@ -23,7 +22,13 @@ import {
   witnessFor,
 } from "./index-definitions.js";
 import { Gaps } from "./index-gaps.js";
-import { maySelectNull, type Selection, selection } from "./index-search.js";
+import {
+  inOtherClass,
+  maySelectFloat,
+  maySelectNull,
+  type Selection,
+  selection,
+} from "./index-search.js";
 import type { IndexType } from "./index-types.js";
 import { type IndexRange, type IndexValue, NULL, partsOf } from "./index-values.js";
 
@@ -122,12 +127,27 @@ export class Catalog<T> {
     if (!definition.complete || contradiction) {
       throw new Error(`the index "${index}" needs Python's reindex${contradiction}`);
     }
+    if (maySelectFloat(definition, wanted)) {
+      throw new Error(
+        `the index "${index}" has a nested field without a type, and can lack the records with a ` +
+          "float: call Python's reindex",
+      );
+    }
     try {
       return { index: `${this.name}:${index}`, ...selection(definition, wanted, own) };
     } catch (error) {
       const kind = error instanceof RangeError ? RangeError : TypeError;
       throw new kind(`the index "${index}" refuses this search: ${(error as Error).message}`);
     }
+  }
+
+  /** Returns the stored bounds for "42" instead of 42 and the reverse, if a field has no type. */
+  selectOtherClass(index: string, wanted: IndexValue | IndexRange) {
+    const { definition, own } = this.rules.get(index)!;
+    if (definition.types.length && definition.types.every(Boolean)) return undefined;
+    const other = selection(definition, inOtherClass(definition, wanted), own);
+    const isSame = isDeepStrictEqual(other, selection(definition, wanted, own));
+    return isSame ? undefined : { index: `${this.name}:${index}`, ...other };
   }
 
   /** Whether the search can select null in a later field, and such records can lack entries. */
@@ -141,11 +161,11 @@ export class Catalog<T> {
     return Boolean(this.rules.get(index)!.witness?.isChecked);
   }
 
-  /** Throws if the checked witness has a gap. Returns the revision of this read, if it has one. */
-  async lookForGaps(index: string, selected: Selection): Promise<bigint | undefined> {
-    const found = await this.gaps(index).inWitness(this.rules.get(index)!.witness!, selected);
-    if (found.hasGaps) throw gapError(index, "can lack");
-    return found.revision;
+  /** Throws if the checked witness has a gap. Returns the revisions of the reads. */
+  async lookForGaps(index: string, selected: Selection): Promise<bigint[]> {
+    const pages = await this.gaps(index).inWitness(this.rules.get(index)!.witness!, selected);
+    if (pages.some(({ hasGaps }) => hasGaps)) throw gapError(index, "can lack");
+    return pages.map(({ revision }) => revision);
   }
 
   /**
@@ -177,7 +197,7 @@ export class Catalog<T> {
     return new Gaps(this.kv, this.name, index, (record) => {
       if (!isRecord(this.name, record)) return false;
       try {
-        return valuesOf({ ...reading, omitsNulls: false }, fromJson(record.value), own).length > 0;
+        return valuesOf(reading, fromJson(record.value), own).length > 0;
       } catch {
         return true;
       }
@@ -234,14 +254,13 @@ export class Catalog<T> {
       if (definition.isOpen) rule.resolved ??= await this.resolve(index, rule);
       if (own?.values) await this.checkValues(index, rule, record);
       const reading = rule.resolved ?? definition;
+      let isLeftOut = false;
       try {
-        const values = valuesOf(reading, record, own);
-        for (const value of rule.witness && !values.length ? valuesOf(rule.witness, record) : []) {
-          entries.push({ index: `${this.name}:${index}${WITNESS}`, value, unique: false });
-        }
-        for (const value of values) {
-          const unique = definition.unique && !(value[0] === 0 && partsOf(value).includes(NULL));
-          entries.push({ index: `${this.name}:${index}`, value, unique });
+        for (const value of valuesOf(reading, record, own)) {
+          const hasNull = value[0] === 0 && partsOf(value).includes(NULL);
+          isLeftOut = hasNull && definition.omitsNulls;
+          const stored = `${this.name}:${index}${isLeftOut ? WITNESS : ""}`;
+          entries.push({ index: stored, value, unique: definition.unique && !hasNull });
         }
       } catch (error) {
         if (own?.values && !definition.json) throw error;
@@ -252,7 +271,7 @@ export class Catalog<T> {
             `Python's drop_index${contradiction}`,
         );
       }
-      if (leavesOut(reading, record, own) && !parse(this.stored(index)).hasGaps) {
+      if (isLeftOut && !parse(this.stored(index)).hasGaps) {
         await this.store(index, amended(this.stored(index), { gaps: true }));
         throw new TypeError(
           `the index "${index}" needs Python's reindex for null in a later field`,

@@ -55,6 +55,7 @@ import {
   type IndexValue,
   indexValue,
 } from "./index-values.js";
+import { hasClassesOf, type Selection } from "./index-search.js";
 import { inTurn } from "./turns.js";
 
 export { type FieldIndex, type Index, type IndexRange, type IndexValue, indexValue };
@@ -105,6 +106,9 @@ function explainOldNode(error: Error): never {
 }
 
 export class Collection<T> {
+  /** The classes of bounds that have found records, so that an empty result needs no check. */
+  private readonly fitting = new Set<string>();
+
   private constructor(
     private readonly kv: Kvorum,
     private readonly name: string,
@@ -250,14 +254,9 @@ export class Collection<T> {
    */
   async find(name: string, wanted: Wanted, options?: Search) {
     const { kv, page, isWhole } = this.pageOf(options);
-    const [found, { index, range }] = await this.search(kv, name, wanted, page);
+    const [found, selected] = await this.search(kv, name, wanted, page);
     if (isWhole && found.nextPageToken) throw tooLong();
-    // Without a declared type, only the result can show that a time was compared with text.
-    if (range && !page.pageToken) {
-      const entries = found.records.flatMap((record) => record.indexEntries);
-      const values = entries.filter((one) => one.index === index).map((one) => one.value);
-      for (const bound of [range.start, range.end]) checkComparable(name, bound, values);
-    }
+    if (!page.pageToken) await this.checkFit(kv, name, wanted, selected, found.records);
     return { entries: found.records.map((one) => this.entry(one)), cursor: found.nextPageToken };
   }
 
@@ -304,9 +303,10 @@ export class Collection<T> {
   async count(...given: any[]): Promise<number> {
     if (typeof given[0] === "string" || given.length > 1) {
       const fields = { pageSize: 1, keysOnly: true, count: true };
-      return Number(
-        (await this.search(this.kv.within(given[2]), given[0], given[1], fields))[0].count,
-      );
+      const [name, wanted, kv] = [given[0], given[1], this.kv.within(given[2])];
+      const [found, selected] = await this.search(kv, name, wanted, fields);
+      await this.checkFit(kv, name, wanted, selected, found.records);
+      return Number(found.count);
     }
     const [kv, prefix] = [this.kv.within(given[0]), utf8(`${this.name}:`)];
     const request = { prefix, countCollection: true, snapshot: true, pageSize: MAX_PAGE_RECORDS };
@@ -369,6 +369,32 @@ export class Collection<T> {
     return (this.catalog = await Catalog.read(this.kv, this.name, this.indexes));
   }
 
+  /** Without a declared type, only entries can show that a search has "42" for 42, or the reverse. */
+  private async checkFit(
+    kv: Kvorum,
+    name: string,
+    wanted: Wanted,
+    { index, range }: Selection & { index: string },
+    found: { indexEntries: IndexEntry[] }[],
+  ) {
+    if (range) {
+      const entries = found.flatMap((record) => record.indexEntries);
+      const values = entries.filter((one) => one.index === index).map((one) => one.value);
+      for (const bound of [range.start, range.end]) checkComparable(name, bound, values);
+    }
+    const bounds = range ? Object.values(wanted) : [wanted];
+    const classes = `${name} ${bounds.flat().map((part) => typeof part)}`;
+    if (found.length) this.fitting.add(classes);
+    const other = !this.fitting.has(classes) && this.catalog.selectOtherClass(name, wanted);
+    if (!other) return;
+    const { indexValues } = await kv.list({ index: other, pageSize: 1, keysOnly: true });
+    if (indexValues.some((value) => hasClassesOf(value, other))) {
+      throw new TypeError(
+        `the index "${name}" has this value in another type: convert it with Number() or String()`,
+      );
+    }
+  }
+
   /** Throws unless this program has declared the index. */
   private declaredIndex(name: string) {
     if (Object.hasOwn(this.indexes, name)) return this.indexes[name];
@@ -412,14 +438,12 @@ export class Collection<T> {
         [page, index] as const,
         look && revision === known ? await kv.limited(() => look) : undefined,
       ];
-      if (!catalog.maySelectGap(name, index) || early === page.revision) return found;
+      const isAtPage = (one: bigint) => one > 0n && one === page.revision;
+      if (!catalog.maySelectGap(name, index) || early?.every(isAtPage)) return found;
       if (catalog.isChecked(name)) {
-        const hasLooked = looked === revision || (early !== undefined && early < page.revision);
-        if (
-          (await kv.limited(() => catalog.lookForGaps(name, index))) === page.revision ||
-          hasLooked
-        )
-          return found;
+        const wasBefore = early?.every((one) => one > 0n && one <= page.revision);
+        const late = await kv.limited(() => catalog.lookForGaps(name, index));
+        if (late.every(isAtPage) || wasBefore || looked === revision) return found;
         looked = revision;
       } else if (!(await kv.limited(() => catalog.checkGaps(name, page.revision, end)))) {
         return found;

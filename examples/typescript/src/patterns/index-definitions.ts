@@ -117,8 +117,9 @@ export function witnessFor(index: Definition): StoredDefinition | undefined {
   return {
     complete: true,
     fields: [field, field],
-    json: [source, source],
-    types: [type, type],
+    // The empty second part makes the entries tuples, which begin like those of the index.
+    json: [source, { key: WITNESS, default: "" }],
+    types: [type, null],
     ignore_case: index.ignoreCase,
   };
 }
@@ -197,18 +198,11 @@ export const describe = ({ fields, json, unique, types, ignoreCase }: Definition
 
 /** Returns the stored values of a record. `own` is the index of a program that defines it. */
 export function valuesOf<T>(index: Definition, record: T, own?: Index<T> | FieldIndex): Buffer[] {
-  const indexed = readValues(index, record, own).filter(
-    (one) => !(index.omitsNulls && hasNull(one)),
-  );
+  const indexed = readValues(index, record, own);
   // A record of JSON has no model, so the type checks each field unless it is mixed.
   const types = index.json?.map((one, i) => (one.mixed ? null : index.types[i]));
   const checked = types ? { types: types.map((type, i) => type ?? own?.types?.[i] ?? null) } : own;
   return distinct(indexed.map((one) => converted(index, one, checked)));
-}
-
-/** Whether the record lacks an entry because a later field is null. */
-export function leavesOut<T>(index: Definition, record: T, own?: Index<T> | FieldIndex): boolean {
-  return index.omitsNulls && readValues(index, record, own).some(hasNull);
 }
 
 export const hasNull = (value: unknown) => Array.isArray(value) && value.some((one) => one == null);

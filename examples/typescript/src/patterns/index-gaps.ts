@@ -1,7 +1,7 @@
 // Finds the records that an index of an earlier version leaves out for null in a later field.
 // docs/patterns/protocol.md describes the witness of such an index, and the shared check.
 import type { Kvorum } from "../client.js";
-import { fromJson, toJson, utf8 } from "../encoding.js";
+import { fromJson, prefixRange, toJson, utf8 } from "../encoding.js";
 import type { Record as StoredRecord } from "../generated/kvorumpb/v1/command.js";
 import { sleep } from "../timers.js";
 import { type Definition, WITNESS } from "./index-definitions.js";
@@ -25,21 +25,28 @@ export class Gaps {
     this.index = `${collection}:${name}`;
   }
 
-  /** Looks for a gap whose first field is selected. Several pages have no common revision. */
+  /** Looks for a gap whose first field is selected. Returns the result of each page. */
   async inWitness(witness: Definition, { value, range }: Selection) {
-    const bound = (given: Buffer, suffix: string) => {
-      const [first] = given[0] === 0 ? partsOf(given) : [];
-      // Without a type, the witness has the text of a time.
-      return utf8(first && (witness.types[0] || first[0] !== "d") ? `\0${first}${suffix}` : "");
-    };
-    const [start, end] = [bound(value ?? range!.start, ""), bound(value ?? range!.end, "~")];
-    const index = { index: this.index + WITNESS, range: { start, end } };
+    const firstOf = (bound: Buffer) => (bound[0] === 0 && partsOf(bound)[0]) || "";
+    const [low, high] = [firstOf(value ?? range!.start), firstOf(value ?? range!.end)];
+    const ranges = [{ start: utf8(low && `\0${low}`), end: utf8(high && `\0${high}~`) }];
+    // Version 0.12.0 converts the field of a model to the type of the index, but not of the witness.
+    const [type] = witness.types;
+    const isText = type ? type === "integer" : low[0] === "d" || high[0] === "d";
+    if ((low || high) && (isText || type === "text"))
+      ranges.push(prefixRange(isText ? "\0s" : "\0c"));
+    return (await Promise.all(ranges.map((one) => this.pagesOfWitness(one)))).flat();
+  }
+
+  private async pagesOfWitness(range: Selection["range"]) {
+    const index = { index: this.index + WITNESS, range };
+    const pages = [];
     for (let pageToken = ""; ; ) {
       const page = await this.kv.list({ index, pageToken, pageSize: 10_000, keysOnly: true });
       const hasGaps = this.withoutEntry(page.records).length > 0;
-      const revision = pageToken || page.revision < 0n ? undefined : page.revision;
+      pages.push({ hasGaps, revision: page.revision });
       pageToken = page.nextPageToken;
-      if (hasGaps || !pageToken) return { hasGaps, revision };
+      if (hasGaps || !pageToken) return pages;
     }
   }
 

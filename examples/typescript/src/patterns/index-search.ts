@@ -16,6 +16,7 @@ import {
 
 /** The text that programs use for "after all values". */
 const LAST = /^[zZ~\x7f\xff\uf8ff\ufffd\uffff]+$/;
+const INTEGER = /^(0|-?[1-9]\d{0,17})$/;
 /** A year or a month, or text that sorts after a day. */
 const BETWEEN_DATES = /^\d{4}(-\d\d(-\d\d([T ].*)?)?)?[\0z~\uffff]?$/;
 
@@ -82,6 +83,45 @@ function checkPart(
     if (type === "float" && part.trim() && Number.isFinite(+part)) return;
   }
   convert(part, type, false);
+}
+
+/** Exchanges integers and their text, in the positions that have no type. */
+export function inOtherClass({ types }: Definition, wanted: IndexValue | IndexRange) {
+  const part = (one: Part | null, i: number) => {
+    if (types[i]) return one;
+    if (typeof one === "number" || typeof one === "bigint") return `${one}`;
+    return typeof one === "string" && INTEGER.test(one) ? BigInt(one) : one;
+  };
+  const bound = (one: IndexValue) =>
+    Array.isArray(one) || types.length > 1 ? [one].flat().map(part) : part(one, 0)!;
+  if (typeOf(wanted) !== "Object") return bound(wanted as IndexValue);
+  const range = { ...(wanted as IndexRange) };
+  for (const side of ["start", "end"] as const) {
+    if (range[side] != null) range[side] = bound(range[side]);
+  }
+  if (Array.isArray(range.prefix)) range.prefix = range.prefix.map(part);
+  return range;
+}
+
+/** A range with an open end also selects values whose parts have other classes than its bounds. */
+export function hasClassesOf(found: Buffer, { value, range }: Selection): boolean {
+  const classesOf = (one: Buffer) => `${partsOf(one).map((part) => part[0])}`;
+  const bounds = value ? [value] : [range!.start, range!.end];
+  return bounds.every((one) => !one.length || classesOf(found).startsWith(classesOf(one)));
+}
+
+/** Whether a range can select a float in a nested field, which 0.12.0 has left out of the index. */
+export function maySelectFloat({ json, types }: Definition, wanted: IndexValue | IndexRange) {
+  if (typeOf(wanted) !== "Object") return false;
+  const { start, end, prefix } = wanted as IndexRange;
+  const isText = (i: number) => (bound?: IndexValue) => {
+    const part = [bound].flat()[i];
+    return typeof part === "string" && part !== "";
+  };
+  return (json ?? []).some(({ key, mixed }, i) => {
+    if (!key.includes(".") || mixed || types[i]) return false;
+    return !(prefix && i < [prefix].flat().length) && ![start, end].some(isText(i));
+  });
 }
 
 /** Whether a search of an index of several fields can select null in a later field. */

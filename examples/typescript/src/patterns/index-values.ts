@@ -41,8 +41,11 @@ export const NULL = "a";
 /** Sorts after null, and before all other parts. */
 export const AFTER_NULL = "b";
 const PART = /a|s(?:[^\0]|\0\xff)*\0|c[A-Za-z]\d+|d[^Z]+Z/g;
-/** Matches a part that is a time, or text that may stand for one. */
-const ABOUT_TIME = /^(d|s\d{4}(-\d\d|\0?$))/;
+/** Each pattern matches a part of a class, and text that may stand for one. */
+const CONFUSABLE = [
+  [/^(d|s\d{4}(-\d\d|\0?$))/, "times", "a Date"],
+  [/^(c|s-?\d+\0?$)/, "integers", "a number"],
+] as const;
 
 /** A time from JSON, with the microseconds that Python indexes. */
 export class StoredTime extends Date {
@@ -111,13 +114,15 @@ export function partsOf(value: Buffer): string[] {
   return value[0] === 0 ? (`${value}`.match(PART) ?? []) : [`s${value}`];
 }
 
-/** Refuses to compare a time with text. All times sort before all text, whatever it says. */
+/** Refuses to compare text with a time or an integer. They sort before all text, whatever it says. */
 export function checkComparable(index: string, bound: Buffer, found: Buffer[]): void {
   for (const [i, given] of partsOf(bound).entries()) {
-    const isOther = (part: string) => ABOUT_TIME.test(part) && part[0] !== given[0];
-    if (ABOUT_TIME.test(given) && found.length && found.every((one) => isOther(partsOf(one)[i]))) {
-      const [has, wanted] = given[0] === "s" ? ["times", "a Date"] : ["text", "text"];
-      throw new TypeError(`the index "${index}" has ${has}: search it with ${wanted}`);
+    for (const [like, ...advice] of CONFUSABLE) {
+      const isOther = (part: string) => like.test(part) && part[0] !== given[0];
+      if (like.test(given) && found.length && found.every((one) => isOther(partsOf(one)[i]))) {
+        const [has, wanted] = given[0] === "s" ? advice : ["text", "text"];
+        throw new TypeError(`the index "${index}" has ${has}: search it with ${wanted}`);
+      }
     }
   }
 }
