@@ -250,6 +250,7 @@ def imports_outside_the_api(path: Path) -> set[str]:
         for name in imports(path)
         if name not in public_api()
         and not is_under(name, "kvorum.patterns")
+        and not is_under(name, "kvorum._shared.lazy_names")  # must not load the toolkit
         and name.partition(".")[0] not in {*sys.stdlib_module_names, "cronsim", "watchfiles"}
     }
 

@@ -90,7 +90,7 @@ def test_the_code_in_the_table_of_the_patterns_runs() -> None:
     assert len(lines) == 9
     with open_sync("memory:") as kv:
         for line in lines:
-            exec(line, {**vars(sync), "kv": kv})
+            exec(line, {name: getattr(sync, name) for name in sync.__all__} | {"kv": kv})
 
 
 NEEDS_A_PROCESS = re.compile(

@@ -12,10 +12,11 @@
 Importing kvorum is fast. Modules that need protobuf or gRPC are imported when they are first used.
 """
 
-from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from kvorum import errors, keys, limits
+from kvorum._shared import version as _version
+from kvorum._shared.lazy_names import lazy_names
 from kvorum.errors import (
     AccessChangeRefused,
     BatchIncomplete,
@@ -190,35 +191,22 @@ __all__ = [
 ]
 
 _LAZY_NAMES = {
-    "atomic": ("Atomic", "AtomicResult", "SyncAtomic"),
-    "codecs": ("Codec",),
-    "entry": ("Entry", "IndexEntry", "Page"),
-    "kv": ("KV",),
-    "leases": ("KeyLease", "LeaseInfo", "Leases", "SyncKeyLease", "SyncLeases"),
-    "model": ("RateLimit", "RateLimitResult", "RateLimitState", "Size", "Sum", "Touches", "Usage"),
-    "namespaces": ("NamespaceInfo", "Namespaces", "SyncNamespaces"),
-    "opening": ("open", "open_sync"),
-    "security": ("TLS",),
-    "sync": ("SyncKV",),
-    "transaction": ("Attempts", "SyncAttempts", "SyncTransaction", "Transaction"),
-    "watching": ("Change", "Changes", "SyncWatch", "Watch"),
+    ".atomic": ("Atomic", "AtomicResult", "SyncAtomic"),
+    ".codecs": ("Codec",),
+    ".entry": ("Entry", "IndexEntry", "Page"),
+    ".kv": ("KV",),
+    ".leases": ("KeyLease", "LeaseInfo", "Leases", "SyncKeyLease", "SyncLeases"),
+    ".model": ("RateLimit", "RateLimitResult", "RateLimitState", "Size", "Sum", "Touches", "Usage"),
+    ".namespaces": ("NamespaceInfo", "Namespaces", "SyncNamespaces"),
+    ".opening": ("open", "open_sync"),
+    ".security": ("TLS",),
+    ".sync": ("SyncKV",),
+    ".transaction": ("Attempts", "SyncAttempts", "SyncTransaction", "Transaction"),
+    ".watching": ("Change", "Changes", "SyncWatch", "Watch"),
 }
-_HOMES = {name: f"kvorum.{module}" for module, names in _LAZY_NAMES.items() for name in names}
 
-
-if not TYPE_CHECKING:  # type checkers accept any name of a module with __getattr__
+if not TYPE_CHECKING:
+    _find, __dir__ = lazy_names(__name__, _LAZY_NAMES)
 
     def __getattr__(name: str) -> Any:
-        """Import a public name when it is first used (PEP 562)."""
-        if name == "__version__":
-            value: Any = import_module("kvorum._shared.version").installed_version()
-        elif name in _HOMES:
-            value = getattr(import_module(_HOMES[name]), name)
-        else:
-            raise AttributeError(f"module 'kvorum' has no attribute {name!r}")
-        globals()[name] = value
-        return value
-
-
-def __dir__() -> list[str]:
-    return sorted({*globals(), *__all__})
+        return _version.installed_version() if name == "__version__" else _find(name)

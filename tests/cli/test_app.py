@@ -149,6 +149,18 @@ def test_a_command_does_not_import_the_others(command: str, unused: tuple[str, .
     assert not imported & {"kvorum.cli.data", "kvorum.cli.cluster", "kvorum.patterns", *unused}
 
 
+@pytest.mark.parametrize(
+    "command", ["get user:1", "get user:1 --json", "put name ann", "put user:1 ann --if-absent"]
+)
+def test_get_and_put_import_no_pattern(command: str) -> None:
+    code = "import sys; from kvorum.cli import main\ntry: main()\nfinally: print(*sys.modules)"
+    arguments = [sys.executable, "-c", code, *command.split(), "--target", "memory:"]
+    ran = subprocess.run(arguments, capture_output=True, text=True, check=False)
+    imported = set(ran.stdout.splitlines()[-1].split())
+    assert ran.returncode == command.startswith("get")  # The key is missing.
+    assert {"kvorum.kv", "kvorum.patterns"} & imported == {"kvorum.kv"}
+
+
 def test_only_an_import_needs_sqlite() -> None:
     """pyenv builds Python without it if the machine lacks its headers."""
     code = "import sys; sys.modules['_sqlite3'] = None; from kvorum.cli import main; main()"

@@ -1,13 +1,18 @@
 """What `import kvorum` provides, and what it does not import."""
 
+import ast
 import socket
 import subprocess
 import sys
 import tempfile
+from pathlib import Path
+from types import ModuleType
 
 import pytest
 
 import kvorum
+from kvorum import patterns
+from kvorum.patterns import sync
 
 
 def test_every_public_name_is_there() -> None:
@@ -58,10 +63,47 @@ def test_importing_kvorum_imports_no_large_library() -> None:
 
 def test_a_store_is_used_without_libraries_that_only_some_values_need() -> None:
     code = (
-        "import kvorum.sync, kvorum.patterns; from kvorum.codecs import JSON, encode_value; "
+        "from kvorum.patterns.sync import *; from kvorum.codecs import JSON, encode_value; "
         "encode_value([1], JSON, 'k')"
     )
     assert imported_by(code) & {"pydantic", "msgspec", "msgpack"} == set()
+
+
+@pytest.mark.parametrize("package", [kvorum, patterns, sync])
+def test_type_checkers_and_programs_find_the_same_names(package: ModuleType) -> None:
+    tree = ast.parse(Path(str(package.__file__)).read_text())
+    imports = next(node for node in tree.body if isinstance(node, ast.If)).body
+    checked: dict[str, object] = {}
+    exec(compile(ast.Module(imports, []), "imports", "exec"), checked)
+    assert set(package.__all__) <= set(dir(package))
+    for name in package.__all__:
+        assert getattr(package, name) is checked.get(name, getattr(package, name))
+    assert {name for name in checked if name[0] != "_"} <= set(package.__all__)
+
+
+@pytest.mark.parametrize(
+    ("names", "used"), [("Count, Counter", "counter"), ("Cache", "cache batch near_cache")]
+)
+def test_a_program_imports_only_the_patterns_that_it_uses(names: str, used: str) -> None:
+    imported = imported_by(f"from kvorum.patterns.sync import {names}")
+    parts = {name.split(".")[2] for name in imported if name.startswith("kvorum.patterns.")}
+    assert parts == {*used.split(), "shared", "sync"}
+
+
+@pytest.mark.slow
+def test_threads_import_the_patterns_at_the_same_time() -> None:
+    """The first requests of a web server can be the first to use `patterns.NAME`."""
+    code = """
+from concurrent.futures import ThreadPoolExecutor
+import kvorum
+from kvorum import patterns
+from kvorum.patterns import sync
+kvorum.open_sync("memory:")
+names = [(package, name) for name in patterns.__all__ for package in (sync, patterns)]
+with ThreadPoolExecutor(len(names)) as threads:
+    assert all(threads.map(lambda one: getattr(*one), names))
+"""
+    subprocess.run([sys.executable, "-c", code], check=True)
 
 
 def test_translating_errors_does_without_grpc() -> None:

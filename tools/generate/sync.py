@@ -463,9 +463,11 @@ def functions_or_mappings(function: Function) -> list[str]:
 def pattern_modules() -> dict[str, str]:
     """Return the text of each module of `kvorum.patterns.sync`."""
     package = "kvorum.patterns"
-    imports = [
-        node for node in Source(f"{package}.__init__").tree.body if isinstance(node, ast.ImportFrom)
-    ]
+    checked = next(
+        node for node in Source(f"{package}.__init__").tree.body if isinstance(node, ast.If)
+    )
+    imports = [node for node in checked.body if isinstance(node, ast.ImportFrom)]
+    whole = {name.name for node in imports if node.module == package for name in node.names}
     exported: dict[str, list[str]] = {}
     for node in imports:
         names = [name.name for name in node.names]
@@ -477,6 +479,7 @@ def pattern_modules() -> dict[str, str]:
             exported.setdefault(str(node.module), []).extend(names)
     modules: dict[str, str] = {}
     homes: dict[str, str] = {}
+    lazy = ['"..": __all__']
     for module, names in exported.items():
         source = Source(module)
         converted = find_converted(source, names)
@@ -484,10 +487,19 @@ def pattern_modules() -> dict[str, str]:
             name = module.removeprefix(f"{package}.")
             modules[name] = pattern_module(source, names)
             homes |= {name: f"{package}.sync", **dict.fromkeys(converted, f"{package}.sync.{name}")}
+            lazy.append(f'".{name}": {sorted(converted) if name not in whole else []}')
     every = [name.name for node in imports for name in node.names]
-    lines = [f"from {homes.get(name, package)} import {name}" for name in every]
+    lines = [
+        "from typing import TYPE_CHECKING",
+        "from kvorum._shared.lazy_names import lazy_names",
+        "if TYPE_CHECKING:",
+        *(f"    from {homes.get(name, package)} import {name}" for name in every),
+        f"__all__ = {sorted(every)!r}",
+        "if not TYPE_CHECKING:",
+        f"    __getattr__, __dir__ = lazy_names(__name__, {{{', '.join(lazy)}}})",
+    ]
     title = f'"""The patterns for threads. {GENERATED}"""'
-    modules["__init__"] = "\n".join([title, *lines, f"__all__ = {sorted(every)!r}"])
+    modules["__init__"] = "\n".join([title, *lines])
     return modules
 
 

@@ -16,6 +16,7 @@
     exposure.py        tells whether other machines can use a node
     atomic_file.py     writes files that are either complete or absent
     switches.py        environment variables that turn a part of the client on or off
+    lazy_names.py      imports the names of a package when they are first used
     version.py         the version of kvorum
 
 Rules of this package:

@@ -40,69 +40,98 @@ Rules of this package:
   expires (shared/leases.py). A write that is guarded by `check` does not depend on this clock.
 """
 
-from kvorum.patterns import chunked as chunked
-from kvorum.patterns.batch import BatchEntries as BatchEntries
-from kvorum.patterns.batch import BatchProgress as BatchProgress
-from kvorum.patterns.batch import BatchResult as BatchResult
-from kvorum.patterns.batch import ItemResult as ItemResult
-from kvorum.patterns.batch import Put as Put
-from kvorum.patterns.batch import batch_delete as batch_delete
-from kvorum.patterns.batch import batch_get as batch_get
-from kvorum.patterns.batch import batch_put as batch_put
-from kvorum.patterns.cache import Cache as Cache
-from kvorum.patterns.cache import CacheStatistics as CacheStatistics
-from kvorum.patterns.collection import Collection as Collection
-from kvorum.patterns.collection.indexes import Index as Index
-from kvorum.patterns.collection.indexes import Unique as Unique
-from kvorum.patterns.collection.reindexing import Difference as Difference
-from kvorum.patterns.collection.reindexing import Reindexed as Reindexed
-from kvorum.patterns.collection.reindexing import UniqueConflict as UniqueConflict
-from kvorum.patterns.counter import Count as Count
-from kvorum.patterns.counter import Counter as Counter
-from kvorum.patterns.counter import ShardedCounter as ShardedCounter
-from kvorum.patterns.election import Election as Election
-from kvorum.patterns.election import Term as Term
-from kvorum.patterns.expiring import Expiring as Expiring
-from kvorum.patterns.flags import Explanation as Explanation
-from kvorum.patterns.flags import FeatureFlags as FeatureFlags
-from kvorum.patterns.flags.rules import Context as Context
-from kvorum.patterns.flags.rules import Flag as Flag
-from kvorum.patterns.flags.rules import Reason as Reason
-from kvorum.patterns.lines import LinePage as LinePage
-from kvorum.patterns.lines import list_lines as list_lines
-from kvorum.patterns.lines import read_line as read_line
-from kvorum.patterns.lock import Caller as Caller
-from kvorum.patterns.lock import Held as Held
-from kvorum.patterns.lock import Line as Line
-from kvorum.patterns.lock import LineKind as LineKind
-from kvorum.patterns.lock import Lock as Lock
-from kvorum.patterns.lock import NamedLine as NamedLine
-from kvorum.patterns.lock import Semaphore as Semaphore
-from kvorum.patterns.near_cache import NearCache as NearCache
-from kvorum.patterns.near_cache import NearCacheOptions as NearCacheOptions
-from kvorum.patterns.near_cache import NearCacheStatistics as NearCacheStatistics
-from kvorum.patterns.pagination import Paginator as Paginator
-from kvorum.patterns.queue import BlockingJob as BlockingJob
-from kvorum.patterns.queue import DeadJob as DeadJob
-from kvorum.patterns.queue import FinalError as FinalError
-from kvorum.patterns.queue import Job as Job
-from kvorum.patterns.queue import JobInfo as JobInfo
-from kvorum.patterns.queue import JobPage as JobPage
-from kvorum.patterns.queue import JobState as JobState
-from kvorum.patterns.queue import Outcome as Outcome
-from kvorum.patterns.queue import Postpone as Postpone
-from kvorum.patterns.queue import Queue as Queue
-from kvorum.patterns.queue import QueueStatistics as QueueStatistics
-from kvorum.patterns.queue import RetriedJobs as RetriedJobs
-from kvorum.patterns.queue import RetryLater as RetryLater
-from kvorum.patterns.queue import queue_names as queue_names
-from kvorum.patterns.rate_limiter import RateDecision as RateDecision
-from kvorum.patterns.rate_limiter import RateDecisions as RateDecisions
-from kvorum.patterns.rate_limiter import RateLimiter as RateLimiter
-from kvorum.patterns.rate_limiter import RateStanding as RateStanding
-from kvorum.patterns.sessions import Session as Session
-from kvorum.patterns.sessions import SessionPage as SessionPage
-from kvorum.patterns.sessions import SessionStore as SessionStore
+from typing import TYPE_CHECKING
+
+from kvorum._shared.lazy_names import lazy_names
+
+if TYPE_CHECKING:
+    from kvorum.patterns import chunked
+    from kvorum.patterns.batch import (
+        BatchEntries,
+        BatchProgress,
+        BatchResult,
+        ItemResult,
+        Put,
+        batch_delete,
+        batch_get,
+        batch_put,
+    )
+    from kvorum.patterns.cache import Cache, CacheStatistics
+    from kvorum.patterns.collection import Collection
+    from kvorum.patterns.collection.indexes import Index, Unique
+    from kvorum.patterns.collection.reindexing import Difference, Reindexed, UniqueConflict
+    from kvorum.patterns.counter import Count, Counter, ShardedCounter
+    from kvorum.patterns.election import Election, Term
+    from kvorum.patterns.expiring import Expiring
+    from kvorum.patterns.flags import Explanation, FeatureFlags
+    from kvorum.patterns.flags.rules import Context, Flag, Reason
+    from kvorum.patterns.lines import LinePage, list_lines, read_line
+    from kvorum.patterns.lock import Caller, Held, Line, LineKind, Lock, NamedLine, Semaphore
+    from kvorum.patterns.near_cache import NearCache, NearCacheOptions, NearCacheStatistics
+    from kvorum.patterns.pagination import Paginator
+    from kvorum.patterns.queue import (
+        BlockingJob,
+        DeadJob,
+        FinalError,
+        Job,
+        JobInfo,
+        JobPage,
+        JobState,
+        Outcome,
+        Postpone,
+        Queue,
+        QueueStatistics,
+        RetriedJobs,
+        RetryLater,
+        queue_names,
+    )
+    from kvorum.patterns.rate_limiter import RateDecision, RateDecisions, RateLimiter, RateStanding
+    from kvorum.patterns.sessions import Session, SessionPage, SessionStore
+
+_LAZY_NAMES = {
+    ".chunked": (),
+    ".batch": (
+        "BatchEntries",
+        "BatchProgress",
+        "BatchResult",
+        "ItemResult",
+        "Put",
+        "batch_delete",
+        "batch_get",
+        "batch_put",
+    ),
+    ".cache": ("Cache", "CacheStatistics"),
+    ".collection": ("Collection",),
+    ".collection.indexes": ("Index", "Unique"),
+    ".collection.reindexing": ("Difference", "Reindexed", "UniqueConflict"),
+    ".counter": ("Count", "Counter", "ShardedCounter"),
+    ".election": ("Election", "Term"),
+    ".expiring": ("Expiring",),
+    ".flags": ("Explanation", "FeatureFlags"),
+    ".flags.rules": ("Context", "Flag", "Reason"),
+    ".lines": ("LinePage", "list_lines", "read_line"),
+    ".lock": ("Caller", "Held", "Line", "LineKind", "Lock", "NamedLine", "Semaphore"),
+    ".near_cache": ("NearCache", "NearCacheOptions", "NearCacheStatistics"),
+    ".pagination": ("Paginator",),
+    ".queue": (
+        "BlockingJob",
+        "DeadJob",
+        "FinalError",
+        "Job",
+        "JobInfo",
+        "JobPage",
+        "JobState",
+        "Outcome",
+        "Postpone",
+        "Queue",
+        "QueueStatistics",
+        "RetriedJobs",
+        "RetryLater",
+        "queue_names",
+    ),
+    ".rate_limiter": ("RateDecision", "RateDecisions", "RateLimiter", "RateStanding"),
+    ".sessions": ("Session", "SessionPage", "SessionStore"),
+}
 
 __all__ = [
     "BatchEntries",
@@ -169,3 +198,6 @@ __all__ = [
     "queue_names",
     "read_line",
 ]
+
+if not TYPE_CHECKING:
+    __getattr__, __dir__ = lazy_names(__name__, _LAZY_NAMES)

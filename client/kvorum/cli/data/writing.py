@@ -1,10 +1,11 @@
 """`kvorum put | add`."""
 
-from typing import TYPE_CHECKING, Annotated
+from contextlib import suppress
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from kvorum import limits
+from kvorum import keys, limits
 from kvorum._cli_base import console, infer_value
 from kvorum._cli_base.durations import METAVAR, seconds
 from kvorum._cli_base.namespace_option import NamespaceOption
@@ -16,6 +17,7 @@ from kvorum._cli_base.options import (
 )
 from kvorum._cli_base.partitions import ForeignOption, require_own_partition
 from kvorum._cli_base.store import with_store
+from kvorum.errors import Conflict, InvalidArgument, PermissionDenied
 from kvorum.json_lines import json_text
 
 if TYPE_CHECKING:
@@ -74,17 +76,30 @@ def put(
     exists = False if if_absent else None
 
     async def write(kv: "KV") -> int:
-        from kvorum.patterns.collection import Catalogs  # noqa: PLC0415 - slow to import
-
         if not foreign:
             await require_own_partition(kv, key)
-        return await Catalogs(kv).put(key, data, ttl=ttl, revision=if_revision, exists=exists)
+        return await _put(kv, key, data, ttl, revision=if_revision, exists=exists)
 
     revision = with_store(target, namespace, timeout, write, create=True)
     if as_json:
         console.write(json_text.dump_line({"revision": revision}))
     else:
         console.out().print(f"revision {revision}")
+
+
+async def _put(kv: "KV", key: str, data: bytes, ttl: float | None, **conditions: Any) -> int:
+    """Most keys belong to no collection, and importing that pattern takes longer than a put."""
+    name, _, rest = key.partition(keys.SEPARATOR)
+    if not rest:
+        return await kv.put(key, data, ttl=ttl, type="bytes", **conditions)
+    with suppress(Conflict, InvalidArgument, PermissionDenied):  # `Catalogs` finds the cause.
+        atomic = kv.atomic().check(keys.build("collection", name), exists=False)
+        if any(value is not None for value in conditions.values()):
+            atomic.check(key, **conditions)
+        return (await atomic.put(key, data, ttl=ttl, type="bytes").commit()).revision
+    from kvorum.patterns.collection import Catalogs  # noqa: PLC0415 - see above
+
+    return await Catalogs(kv).put(key, data, ttl=ttl, **conditions)
 
 
 def add(

@@ -20,7 +20,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from kvorum.patterns.cache.definitions import qualified_name
-from kvorum.patterns.sessions.read_only import PLAIN_TYPES
+from kvorum.patterns.shared.read_only import PLAIN_TYPES
 
 _JSON: Final = json.JSONEncoder(sort_keys=True)
 """With options, `json.dumps` would create an encoder for each call of a cached function."""

@@ -41,8 +41,8 @@ from kvorum.limits import MAX_VALUE_BYTES
 from kvorum.patterns.cache.definitions import signature_of
 from kvorum.patterns.cache.records import Encoded
 from kvorum.patterns.cache.unset_fields import apply_unset, levels, note_unset
-from kvorum.patterns.sessions.read_only import PLAIN_TYPES
 from kvorum.patterns.shared.mistakes import warn_once
+from kvorum.patterns.shared.read_only import PLAIN_TYPES
 from kvorum.toolkit import DECLINED
 
 _logger: Final = logging.getLogger("kvorum.patterns")

@@ -33,9 +33,9 @@ from kvorum.patterns.flags.local_copy import (
 )
 from kvorum.patterns.flags.records import FlagSet, Records
 from kvorum.patterns.flags.rules import Context, Decision, Flag, Reason, Scalar, UserId
-from kvorum.patterns.sessions.read_only import PLAIN_TYPES
 from kvorum.patterns.shared.arguments import check_function, check_ids, check_type
 from kvorum.patterns.shared.mistakes import warn_once
+from kvorum.patterns.shared.read_only import PLAIN_TYPES
 from kvorum.toolkit import (
     Deadline,
     check_count,

@@ -9,8 +9,8 @@ from kvorum import keys
 from kvorum.codecs import JSON
 from kvorum.durations import to_milliseconds, to_seconds
 from kvorum.entry import Entry, instant
-from kvorum.patterns.sessions.read_only import ReadOnlyDict
 from kvorum.patterns.sessions.results import Session
+from kvorum.patterns.shared.read_only import ReadOnlyDict
 
 _logger: Final = logging.getLogger("kvorum.patterns")
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
-from kvorum.patterns.sessions.read_only import ReadOnlyDict
+from kvorum.patterns.shared.read_only import ReadOnlyDict
 
 
 @dataclass(frozen=True, slots=True)
