@@ -1,13 +1,5 @@
 """Records with secondary indexes.
 
-    users = Collection(kv, "user", indexes={
-        "email": Unique("email", type=str),
-        "city": Index("city", type=str),
-    })
-    await users.create("1", {"name": "Alice", "email": "alice@example.org", "city": "Rome"})
-    alice = await users.get_by("email", "alice@example.org")
-    page = await users.find("city", "Rome")
-
 Keys:
 
     user:1             a record; its id is escaped. The store keeps its index entries with it, in
@@ -29,7 +21,7 @@ Modules:
     gaps.py         finds the records that an older index leaves out for None
     amendments.py   the changes of a definition that need no `reindex`
     coverage.py     refuses a search that an index of an older form could answer wrongly
-    samples.py      looks at one record if a definition does not say how to read the fields
+    samples.py      compares definitions with the entries of some records
 
 These modules do not use the store:
 

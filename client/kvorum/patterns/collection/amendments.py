@@ -8,47 +8,18 @@ from contextlib import suppress
 from dataclasses import replace
 
 from kvorum.codecs import JSON, decode_value
-from kvorum.errors import IndexRequired, PermissionDenied
+from kvorum.errors import IndexRequired
 from kvorum.patterns.collection.definitions import Definition, Source
 from kvorum.patterns.collection.indexes import IndexedValue, field_of, values_of
 from kvorum.patterns.collection.model_fields import plain
-from kvorum.patterns.collection.records import Records
 from kvorum.patterns.collection.rules import Rule, Value, entry_set
-from kvorum.patterns.collection.samples import explains
 from kvorum.patterns.collection.values import PLAIN, has_none
-from kvorum.toolkit import Deadline
 
 
-async def for_model(
-    records: Records, rules: list[Rule], deadline: Deadline
-) -> tuple[dict[str, Definition], int]:
-    """Return definitions with the aliases, defaults and types of a model, and a revision.
-
-    Each record has the right entries at this revision. A collection of more than one page is left
-    to `reindex`.
-    """
+def for_model(rules: list[Rule]) -> dict[Rule, Definition]:
+    """The definitions that lack aliases, defaults or types. The records must confirm them."""
     complete = (rule for rule in rules if rule.stored.complete)
-    if wanted := {rule: new for rule in complete if (new := _with_model(rule)) != rule.stored}:
-        with suppress(PermissionDenied):
-            page = await records.first_page(deadline)
-            return {
-                rule.name: new
-                for rule, new in wanted.items()
-                if page.complete and all(explains(rule, new, record, JSON) for record in page)
-            }, page.revision
-    return {}, 0
-
-
-async def fits_at(records: Records, rules: list[Rule], deadline: Deadline) -> int:
-    """Return a revision at which a small collection without a catalog has all its entries, or 0.
-
-    A fixture can write them with `index_entries`. Only a unique index would refuse further writes.
-    """
-    if not any(rule.stored.unique for rule in rules):
-        return 0
-    page = await records.first_page(deadline)
-    fits = (explains(rule, rule.stored, record, JSON) for record in page for rule in rules)
-    return page.revision if page.complete and all(fits) else 0
+    return {rule: new for rule in complete if (new := _with_model(rule)) != rule.stored}
 
 
 def _with_model(rule: Rule) -> Definition:

@@ -16,13 +16,13 @@ from kvorum.errors import InvalidArgument
 from kvorum.patterns.collection.rules import Rule
 from kvorum.patterns.collection.values import (
     PLAIN,
+    TIME,
     TYPED,
     TYPES,
     convert_annotated,
     encode,
     fold,
     is_like_time,
-    is_time_text,
     parts_of,
     stored_parts,
     time_mismatch,
@@ -125,7 +125,7 @@ class Bounds:
         if isinstance(part, datetime):
             if self._has_only_json and at < len(self._index.types) and self._kind(at) != "time":
                 raise time_mismatch(self._rule.name, is_time=True)
-        elif self._kind(at) == "time" and is_like_time(part) and not is_time_text(part):
+        elif self._kind(at) == "time" and is_like_time(part) and not TIME.fullmatch(part):
             raise time_mismatch(self._rule.name, is_time=False)
 
     def _check_type(self, side: str, at: int, part: Any) -> None:

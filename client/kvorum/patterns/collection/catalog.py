@@ -26,10 +26,10 @@ from kvorum.errors import (
 from kvorum.kv import KV
 from kvorum.patterns.collection import amendments
 from kvorum.patterns.collection.declarations import Declaration, declare
-from kvorum.patterns.collection.indexes import IndexedValue, Schema, check_limits, has_nested
+from kvorum.patterns.collection.indexes import IndexedValue, Schema, has_nested
 from kvorum.patterns.collection.records import Records
 from kvorum.patterns.collection.rules import Rule, Value
-from kvorum.patterns.collection.samples import resolved, sample_of
+from kvorum.patterns.collection.samples import confirmed, resolved, sample_of
 from kvorum.patterns.collection.versions import Version
 from kvorum.toolkit import Deadline, has_hash_tag, partition_count, take_turn
 
@@ -114,8 +114,12 @@ class Catalog:
             if not (self.may_write and self._knows_model()):
                 break
             if self.obstacle is not None:
-                rules = self.rules(version, written)
-                if not (revision := await amendments.fits_at(self.records, rules, deadline)):
+                # A fixture can have all its entries. Only a unique index would refuse its writes.
+                wanted = {rule: rule.stored for rule in self.rules(version, written)}
+                if not any(one.unique for one in wanted.values()):
+                    break
+                found, revision = await confirmed(self.records, wanted, deadline)
+                if len(found) < len(wanted):
                     break
             with suppress(Conflict):
                 return await self.store(Version(0, indexes), deadline, revision)
@@ -163,8 +167,7 @@ class Catalog:
                 for rule in rules:
                     computed += await self._entries(version, rule, value, deadline, kept, trusted)
                 if version.building and self.may_write:
-                    name = self._oversized(rules, computed, kept)
-                    name = name or await self._taken(rules, value, computed, deadline)
+                    name = await self._obstructing(rules, value, computed, kept, deadline)
                     await self._give_up(version, name, deadline)
             except (IndexIncomplete, IndexRequired, InvalidArgument):
                 if must_read:
@@ -227,7 +230,7 @@ class Catalog:
         self._plans.pop(written, None)
         rules = self.rules(version, written)
         for _ in range(_ATTEMPTS if self.may_write else 0):
-            changes, revision = await amendments.for_model(self.records, rules, deadline)
+            changes, revision = await confirmed(self.records, amendments.for_model(rules), deadline)
             if not changes:
                 break
             with suppress(Conflict):
@@ -245,20 +248,23 @@ class Catalog:
         self._plans[written] = version, rules
         return version, rules
 
-    def _oversized(
-        self, rules: list[Rule], computed: list[IndexedValue], kept: Iterable[IndexEntry]
+    def check_limits(self, key: str, entries: Iterable[IndexEntry]) -> None:
+        """Raise `LimitExceeded` if a record cannot have these entries. This writes nothing."""
+        self.kv.atomic().put(key, b"", index_entries=entries, type="bytes")
+
+    async def _obstructing(
+        self,
+        rules: list[Rule],
+        value: Value,
+        computed: list[IndexedValue],
+        kept: Iterable[IndexEntry],
+        deadline: Deadline,
     ) -> str | None:
-        """A new index that this program lacks, if the entries exceed a limit of the store."""
+        """A new index that this program lacks, if a limit or a unique value refuses the write."""
         try:
-            check_limits(self.schema.entries_of(computed, kept))
+            self.check_limits(value.key, self.schema.entries_of(computed, kept))
         except LimitExceeded:
             return next((rule.name for rule in rules if rule.is_dispensable), None)
-        return None
-
-    async def _taken(
-        self, rules: list[Rule], value: Value, computed: list[IndexedValue], deadline: Deadline
-    ) -> str | None:
-        """A new unique index that this program lacks, and that would refuse the value."""
         declared = {r.name for r in rules if r.is_defined and r.own and r.own.unique}
         new = {rule.name for rule in rules if rule.stored.is_new} - declared
         read = partial(self.kv.list, limit=2, keys_only=True)

@@ -22,7 +22,9 @@ def with_generated_fields(schema: Schema, entry: Entry[bytes], codec: Codec[Any]
         with suppress(DecodeError, InvalidArgument):  # The computation of the entries reports it.
             value, indexes = Value(entry.key, entry.value, codec), schema.indexes.values()
             again = decode_value(entry.value, codec, entry.key)
-            if any(_lacks_field(one, value) or _varies(one, value, again) for one in indexes):
+            # No declaration says which fields a function or a property reads.
+            varies = ([*one.values(value.decoded)] != [*one.values(again)] for one in indexes)
+            if any(varies) or any(_lacks_field(one, value) for one in indexes):
                 update = Update(entry.key, entry.value, codec)
                 return update.to(update.before).data
     return entry.value
@@ -37,8 +39,3 @@ def _lacks_field(index: Index, value: Value) -> bool:
                 if len(stored) < len(values_of([field_of(value.decoded, path)])):
                     return True
     return False
-
-
-def _varies(index: Index, value: Value, again: Any) -> bool:
-    """No declaration says which fields a function or a property reads."""
-    return list(index.values(value.decoded)) != list(index.values(again))

@@ -8,7 +8,7 @@ from typing import Any, ClassVar, Final, TypeAlias, TypeVar
 from kvorum import keys, limits
 from kvorum.codecs import encode_bound
 from kvorum.entry import Entry, IndexEntry
-from kvorum.errors import InvalidArgument, LimitExceeded, UniqueViolation
+from kvorum.errors import InvalidArgument, UniqueViolation
 from kvorum.patterns.collection.values import (
     AFTER_NONE,
     TYPED,
@@ -152,8 +152,7 @@ class Schema:
         return others + [indexed.entry for indexed in places]
 
     def own(self, entries: Iterable[IndexEntry]) -> tuple[IndexEntry, ...]:
-        """The entries in the indexes of this collection, with the names that the program has given
-        them."""
+        """The entries in the indexes of this collection, with the names of the program."""
         return tuple(
             replace(entry, index=entry.index.removeprefix(self.prefix))
             for entry in entries
@@ -180,10 +179,8 @@ class Schema:
     def violation_of(
         self, error: UniqueViolation, places: Iterable[IndexedValue]
     ) -> UniqueViolation:
-        """The same error with the names of the program: its index, its value and the id of the
-        owner."""
-        indexed = self.taken_of(error, places)
-        if indexed is None:
+        """The same error with the index, the value and the owner as the program names them."""
+        if (indexed := self.taken_of(error, places)) is None:
             return error
         shown, owner = str(indexed.value), self.id_of(error.owner)
         origin = "" if indexed.index in self.indexes else ", which the catalog has"
@@ -205,14 +202,12 @@ class Schema:
         prefix: object = None,
     ) -> dict[str, Any]:
         """The arguments of `KV.list` and `KV.scan` that select records by an index."""
-        self.index_of(index)
         selected: dict[str, Any] = {"index": self.stored_name(index)}
         if value is not ...:
             selected["value"] = _searchable(encode(value, index))
-        if start is not None:
-            selected["start"] = encode(start, index)
-        if end is not None:
-            selected["end"] = encode(end, index)
+        for side, bound in (("start", start), ("end", end)):
+            if bound is not None:
+                selected[side] = encode(bound, index)
         if _ends_at_next_value(first := prefix if start is None else start, end):
             selected["start"] = encode(first, index) + AFTER_NONE
         match prefix:
@@ -253,18 +248,6 @@ def _within(selected: dict[str, Any], first: bytes, beyond: bytes) -> dict[str, 
     if start >= end:  # The store refuses an empty range. No entry has the value `TYPED`.
         return selected | {"start": TYPED, "end": TYPED * 2}
     return selected | {"start": start, "end": end}
-
-
-def check_limits(entries: Iterable[IndexEntry]) -> None:
-    """Raise `LimitExceeded` if the store would refuse these entries of one record."""
-    sizes = [len(encode_bound(entry.value)) for entry in entries]
-    for limit, maximum, actual in (
-        ("MAX_INDEX_ENTRIES", limits.MAX_INDEX_ENTRIES, len(sizes)),
-        ("MAX_INDEX_VALUE_BYTES", limits.MAX_INDEX_VALUE_BYTES, max(sizes, default=0)),
-    ):
-        if actual > maximum:
-            message = f"the index entries of a record exceed {limit}: {actual} instead of {maximum}"
-            raise LimitExceeded(message, limit=limit, maximum=maximum, actual=actual)
 
 
 def _searchable(value: str) -> str:

@@ -1,12 +1,8 @@
 """Chooses the definitions that a run of `reindex` gives to the catalog.
 
-Rules of this file:
-
-- Programs rely on a complete index, also after a rollback. Its definition changes only after a
-  trial, which computes the new entries of all records and writes nothing.
-- An index can be searched during the run, unless the new definition changes its entries.
-- While the entries of a unique index change, a complete *twin* with the new definition enforces
-  its values. One run builds the twin, the next one rebuilds the index, and a third drops the twin.
+Programs rely on a complete index, also after a rollback. Its definition therefore changes only
+after a trial, which writes nothing. While the entries of a unique index change, a *twin* enforces
+its values. One run builds the twin, the next one rebuilds the index, and a third drops the twin.
 """
 
 from collections.abc import Iterator
@@ -20,7 +16,7 @@ from kvorum.codecs import Codec
 from kvorum.errors import InvalidArgument
 from kvorum.patterns.collection.catalog import Catalog
 from kvorum.patterns.collection.definitions import Definition
-from kvorum.patterns.collection.indexes import Schema, check_limits
+from kvorum.patterns.collection.indexes import Schema
 from kvorum.patterns.collection.rules import Rule, Value, entry_set
 from kvorum.patterns.collection.samples import resolved
 from kvorum.patterns.collection.values import PLAIN, has_none
@@ -139,7 +135,7 @@ class Redefinition:
                 value, kept = Value(entry.key, entry.value, self._codec), entry.index_entries
                 with naming_record(self._schema, entry.key):
                     new = {rule: rule.index_entries(value, kept) for rule in rules}
-                    check_limits(entry_set(chain(*new.values())))
+                    self._catalog.check_limits(entry.key, entry_set(chain(*new.values())))
                 for rule, computed in new.items():
                     old = rule.entries_in(kept)
                     if entry_set(computed) != old and (old or not has_none(computed[0].value)):

@@ -1,4 +1,4 @@
-"""Looks at some records, where a definition of an earlier version does not say enough.
+"""Compares definitions with the entries of some records, where the catalog does not say enough.
 
 An open index does not name the keys of its fields, and an index without a type can have times as
 its entries. A writer that read the JSON in another way could free a unique value.
@@ -15,6 +15,7 @@ from kvorum.entry import Entry
 from kvorum.errors import DecodeError, IndexRequired, PermissionDenied
 from kvorum.kv import KV
 from kvorum.patterns.collection.definitions import Definition, Source
+from kvorum.patterns.collection.records import Records
 from kvorum.patterns.collection.rules import Rule, Value, entry_set
 from kvorum.patterns.collection.values import PLAIN
 from kvorum.toolkit import Deadline
@@ -30,6 +31,23 @@ async def sample_of(kv: KV, index: str, type: Any, deadline: Deadline) -> Any:
     return None
 
 
+async def confirmed(
+    records: Records, wanted: dict[Rule, Definition], deadline: Deadline
+) -> tuple[dict[str, Definition], int]:
+    """Return the definitions that give all records their entries, and the revision of this read.
+
+    A collection of more than one page confirms none, and is left to `reindex`.
+    """
+    with suppress(PermissionDenied):
+        if wanted and (page := await records.first_page(deadline)).complete:
+            return {
+                rule.name: new
+                for rule, new in wanted.items()
+                if all(_explains(rule, new, record, JSON) for record in page)
+            }, page.revision
+    return {}, 0
+
+
 async def resolved(kv: KV, rule: Rule, codec: Codec[Any], written: Any, deadline: Deadline) -> Rule:
     """Return a rule that gives a stored record its entries. Otherwise only the owner can write."""
     if not (choices := _readings(rule, codec, written)):
@@ -42,7 +60,7 @@ async def resolved(kv: KV, rule: Rule, codec: Codec[Any], written: Any, deadline
         assumed = rule.under(choices[0])
         assumed.is_certain = False
         return assumed
-    found = (choice for choice in choices if explains(rule, choice, page.entries[0], codec))
+    found = (choice for choice in choices if _explains(rule, choice, page.entries[0], codec))
     return rule.under(next(found, replace(rule.stored, codec=None)))
 
 
@@ -67,7 +85,7 @@ def _readings(rule: Rule, codec: Codec[Any], written: Any) -> list[Definition]:
     return choices
 
 
-def explains(rule: Rule, choice: Definition, record: Entry[bytes], codec: Codec[Any]) -> bool:
+def _explains(rule: Rule, choice: Definition, record: Entry[bytes], codec: Codec[Any]) -> bool:
     """Whether a writer that follows the definition gives a stored record the entries it has."""
     encodings = tuple(None if one in PLAIN else one for one in choice.types)
     reader = Rule(rule.schema, rule.name, replace(choice, types=encodings), None)

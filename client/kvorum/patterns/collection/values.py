@@ -39,7 +39,7 @@ PLAIN: Final = (None, "text", "boolean", "integer", "date")
 """The types that only check a value of JSON. They do not change its entry."""
 
 _UNCHANGED: Final = frozenset((("text", str), ("integer", int), ("time", datetime)))
-_TIME: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?(Z|[+-]\d\d:\d\d)")
+TIME: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?(Z|[+-]\d\d:\d\d)")
 _LIKE_TIME: Final = re.compile(r"\d{4}(-\d\d|$)")
 _INTEGER: Final = re.compile(r"0|-?[1-9][0-9]{0,18}")
 _DECIMAL: Final = re.compile(r"[+-]?(\d+(\.\d*)?|\.\d+)([eE][+-]?\d+)?", re.ASCII)
@@ -78,7 +78,7 @@ def convert(part: Any, kind: str | None, ignore_case: bool) -> Any:
             part = fold(part) if ignore_case else part
         case (None, _) | ("integer", int()) | ("boolean", int(0 | 1)) | ("time", datetime()):
             pass
-        case "time", str() if _TIME.fullmatch(part):
+        case "time", str() if TIME.fullmatch(part):
             part = datetime.fromisoformat(part)
         case "date", str() | date() if str(date.fromisoformat(str(part))) == str(part):
             part = str(part)
@@ -125,11 +125,6 @@ def convert_own(part: Any, kind: str | None, ignore_case: bool, annotated: str |
         if not isinstance(part, str | int | datetime) or (kind == "time" and is_like_time(part)):
             raise
     return convert(part, None, ignore_case)
-
-
-def is_time_text(part: object) -> bool:
-    """Whether it is RFC 3339 with a zone."""
-    return isinstance(part, str) and _TIME.fullmatch(part) is not None
 
 
 def stored_parts(stored: str) -> list[str]:
