@@ -5,12 +5,15 @@ namespace. Otherwise its calls would fail or succeed depending on the hashes of 
 """
 
 from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
 
 from kvorum._calls.atomic import Atomic
 from kvorum._calls.transaction import Transaction
 from kvorum._shared import namespaces
+from kvorum._shared.declined import DECLINED, Declined
 from kvorum._shared.partitions import key_of_prefix
 from kvorum.codecs import Key, encode_bound
+from kvorum.entry import Entry
 from kvorum.errors import CrossPartition, InvalidArgument
 from kvorum.kv import KV
 from kvorum.toolkit.eviction import evicts, known_evicts, needs_its_keys
@@ -112,6 +115,7 @@ class _PatternStore(KV):
     allows_eviction: bool
     precondition: Callable[[float | None], Awaitable[None]] | None = None
     """It gets the timeout."""
+    _is_suitable = False
 
     async def check(self, timeout: float | None) -> None:
         await require_one_partition(self, *self.pattern, timeout)
@@ -120,6 +124,7 @@ class _PatternStore(KV):
         if self.precondition is not None:
             await self.precondition(timeout)
             self.precondition = None
+        self._is_suitable = True
 
     def check_known(self, partitions: int, is_evicting: bool) -> None:
         if partitions > 1 and not has_hash_tag(self.pattern[0].encode(errors="replace")):
@@ -130,6 +135,9 @@ class _PatternStore(KV):
     async def partitions(self, *, timeout: float | None = None) -> Sequence[KV]:
         await self.check(timeout)
         return await super().partitions(timeout=timeout)
+
+    def _get_at_once(self, *arguments: Any) -> Entry[Any] | Declined | None:
+        return super()._get_at_once(*arguments) if self._is_suitable else DECLINED
 
     async def _send(self, call: Call, seconds: float) -> Reply:
         await self.check(seconds)

@@ -184,6 +184,14 @@ async def test_the_tags_of_an_entry_can_change(kv: KV, other: KV) -> None:
     assert await there.get("a") is None
 
 
+async def test_a_hit_without_tags_is_a_plain_get(kv: KV, round_trips: RoundTrips) -> None:
+    pages, source = Cache(kv, "pages", ttl=300), Source()
+    for requests in (["get", "txn", "txn"], ["get"]):
+        round_trips.reset()
+        assert await pages.get_or_compute("a", source.compute) == 1
+        assert round_trips.requests == requests
+
+
 async def test_an_invalidation_can_be_part_of_a_transaction(
     kv: KV, round_trips: RoundTrips
 ) -> None:

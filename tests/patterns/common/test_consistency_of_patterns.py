@@ -50,11 +50,14 @@ async def test_the_default_of_a_store_does_not_weaken_patterns() -> None:
 async def test_a_cache_reads_with_a_lease_by_default(memory: KV, is_linearizable: bool) -> None:
     options = {"consistency": "linearizable"} if is_linearizable else {}
     pages = Cache(memory, "pages", ttl=60, **options)
-    await pages.set("home", 1)
+    await pages.set("home", 1, tags=["site"])
     with patch.object(memory._backend, "call", wraps=memory._backend.call) as call:
         assert await pages.get("home") == 1
     for_the_node = validated_read(call.call_args.args[0], "txn")
     assert for_the_node.consistency == (LINEARIZABLE if is_linearizable else LEASE)
+    with counting(memory) as trips:
+        assert await pages.get("about") is None
+    assert trips.consistencies == [0 if is_linearizable else LEASE]
 
 
 async def test_sessions_can_be_read_with_a_lease(memory: KV) -> None:

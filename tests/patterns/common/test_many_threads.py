@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 import pytest
 
-from kvorum import Conflict, SyncKV, UniqueViolation
+from kvorum import Conflict, SyncKV, SyncTransaction, UniqueViolation
 from kvorum.codecs import JSON, Codec
 from kvorum.patterns import sync as patterns
 from tests.support.client.targets import on_every_kind
@@ -88,6 +88,16 @@ def test_a_collection_whose_catalog_changes(sync_kv: SyncKV) -> None:
     assert [entry and entry.value for entry in users.get_many(["sum"])] == [{"age": CALLS}]
     more = {f"age{n}": patterns.Index("age", type=int) for n in range(ROUNDS)}
     assert list(patterns.Collection(sync_kv, "user", indexes=indexes | more).verify()) == []
+
+
+def test_reads_of_one_transaction(sync_kv: SyncKV) -> None:
+    users = patterns.Collection(sync_kv, "user")
+    users.put_many(dict.fromkeys(range(CALLS), 1))
+
+    def body(txn: SyncTransaction) -> int:
+        return sum(entry.value for entry in in_threads(lambda n: users.get_from(txn, n)) if entry)
+
+    assert sync_kv.transaction().run(body) == CALLS
 
 
 def test_counters_and_a_rate_limit(sync_kv: SyncKV) -> None:

@@ -91,7 +91,7 @@ class Cache(Generic[T]):
     value. After two computations that stored nothing, a caller stops waiting for other processes.
 
     Cost in round trips: a hit 1; a miss 3, of which 2 write; waiting for a computation in another
-    process 2 and a watch; `set` 1, with tags 2; `delete` and `invalidate` 1, regardless of how many
+    process 4 and a watch; `set` 1, with tags 2; `delete` and `invalidate` 1, regardless of how many
     entries a tag has. `get_many` and `set_many` need as many as `get` and `set`. The first hit of a
     key needs 2 if the entry has tags that the call does not name. The object then remembers them,
     for 10,000 keys.
@@ -258,10 +258,9 @@ class Cache(Generic[T]):
             seen = (await self._reader.read([key], None, timeout))[key]
         return self._value(seen, default)
 
-    def _get_at_once(self, key: Id, default: Any, _timeout: object) -> Any:
-        """The result of `get` if the near cache has it."""
-        near = self._records.near
-        seen = None if near is None else self._reader.peek(near, check_key(key), None)
+    def _get_at_once(self, key: Id, default: Any, timeout: float | None) -> Any:
+        """The result of `get` if this process has the records."""
+        seen = self._reader.peek(check_key(key), None, timeout)
         return DECLINED if seen is None else self._value(seen, default)
 
     def _value(self, seen: Lookup, default: object) -> Any:
@@ -383,21 +382,21 @@ class Cache(Generic[T]):
         value: T = await self._computations.get_or_compute(plan, fn, timeout)
         return value
 
-    def _get_or_compute_at_once(
+    def _get_or_compute_at_once(  # noqa: PLR0917 - the generated method passes all arguments
         self,
         key: Id,
-        _fn: object,
+        fn: object,
         tags: Iterable[Id],
-        _ttl: object,
-        _stale: object,
+        ttl: Duration | None,
+        stale: Duration | None,
         type: ValueType | None,
-        _timeout: object,
+        timeout: float | None,
     ) -> T | Declined:
-        """The result of `get_or_compute` if the near cache has it."""
+        """The result of `get_or_compute` if this process has the records of a hit."""
         # An iterator would be empty when `get_or_compute` reads it again.
-        if (near := self._records.near) is not None and not isinstance(tags, Iterator):
-            plan = self._plan(key, tags, None, None, type)
-            if (seen := self._reader.peek(near, plan.key, plan)) is not None and seen.is_fresh:
+        if callable(fn) and not isinstance(tags, Iterator):
+            plan = self._plan(key, tags, ttl, stale, type)
+            if (seen := self._reader.peek(plan.key, plan, timeout)) is not None and seen.is_fresh:
                 value: T = self._computations.hit(seen)
                 return value
         return DECLINED

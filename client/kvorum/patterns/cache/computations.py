@@ -12,7 +12,7 @@ Rules of this file:
 import asyncio
 import logging
 import secrets
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
@@ -94,8 +94,8 @@ class Computations:
         refresh: Literal["caller", "background"],
         guard: Guard | None,
     ) -> None:
-        self.counts: Counter[str] = Counter()
-        """The fields of `CacheStatistics`."""
+        self.counts = defaultdict[str, int](int)
+        """The fields of `CacheStatistics`. With a `Counter`, threads could lose counts."""
         self._records, self._reader, self._writer = records, reader, writer
         self._refresh_in = refresh
         self._guard: Guard = guard or nullcontext
@@ -117,7 +117,7 @@ class Computations:
                 # A copy does not show that the store answers, so a guard must not see this hit.
                 # Without a guard, `load` is better: it lets other tasks run in a loop of hits.
                 is_guarded = self._guard is not nullcontext
-                copy = self._reader.peek(near, plan.key, plan) if is_guarded else None
+                copy = self._reader.peek(plan.key, plan, timeout) if is_guarded else None
                 if copy is None:
                     with self._guard():
                         copy = await self._reader.load(near, plan.key, plan, timeout)
@@ -125,7 +125,8 @@ class Computations:
                     return self.hit(copy)
             began = next(self._order)
             with self._guard():
-                seen = (await self._reader.read([plan.key], plan, timeout))[plan.key]
+                # A hit needs no lease, and a miss learns of one when it tries to acquire it.
+                seen = await self._read(plan, timeout, with_lease=plan.stale_ms > 0)
                 if seen.is_fresh:
                     return self.hit(seen)
                 await enter_event_loop()
@@ -149,6 +150,9 @@ class Computations:
     async def close(self) -> None:
         await self._flights.close()
 
+    async def _read(self, plan: Plan, timeout: float | None, *, with_lease: bool) -> Lookup:
+        return (await self._reader.read([plan.key], plan, timeout, with_lease=with_lease))[plan.key]
+
     def _use(self, seen: Lookup) -> Any:
         if seen.metadata.captured:
             self._records.bequeath(seen.generations(seen.metadata.captured))
@@ -160,7 +164,8 @@ class Computations:
         Once the function has run, this neither declines nor raises `StoreIsAway`.
         """
         plan = request.plan
-        self.counts["waits"] += self._is_being_computed(request, seen)
+        has_waited = self._is_being_computed(request, seen)
+        self.counts["waits"] += has_waited
         futile_waits = _MAX_FUTILE_WAITS if _has_lease_around(plan) else 0
         while True:
             may_wait = futile_waits < _MAX_FUTILE_WAITS
@@ -177,7 +182,10 @@ class Computations:
                 return decode_result(plan.key, computed.encoded, plan.codec)
             before = seen
             with self._guard():
-                seen = (await self._reader.read([plan.key], plan, request.timeout))[plan.key]
+                seen = await self._read(plan, request.timeout, with_lease=True)
+            if not has_waited and seen.lease_seconds is not None:
+                has_waited = True
+                self.counts["waits"] += 1
             if seen.is_fresh:
                 return self._use(seen)
             is_replaced = before.lease_revision not in (0, seen.lease_revision)

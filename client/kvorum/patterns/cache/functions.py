@@ -74,6 +74,8 @@ class FunctionCalls:
         self._definition = definition = Definition(function)
         parameters = definition.signature.parameters.values()
         self._kept = [one for one in parameters if one.name not in ignore]
+        is_simple = all(one.kind <= one.POSITIONAL_OR_KEYWORD for one in parameters)
+        self._positional = [one.name for one in parameters] if is_simple else None
         self._check_response()
         if key is None:
             self._check_default_key()
@@ -98,8 +100,11 @@ class FunctionCalls:
             if "{" in key and _is_constant_of(self._key, key):
                 self._check_template(key, "key=lambda {}: f{!r}", self._key)
             return CallKey.of(key, self._call)
-        bound = self._definition.signature.bind_partial(*args, **kwargs)
-        key, found = self._default_key(bound, _CALL_ADVICE)
+        if not kwargs and self._positional is not None and len(args) == len(self._positional):
+            arguments = dict(zip(self._positional, args, strict=True))  # Binding takes longer.
+        else:
+            arguments = _with_defaults(self._definition.signature.bind_partial(*args, **kwargs))
+        key, found = self._default_key(arguments, _CALL_ADVICE)
         if not found:
             return CallKey.of(key, self._call)
         return CallKey.of(key, Call(hash_of([self._call.digest, found])[:32], has_details=True))
@@ -123,7 +128,7 @@ class FunctionCalls:
         for parameters in (self._kept, of_method, list(signature.parameters.values())):
             try:
                 bound = signature.replace(parameters=parameters).bind_partial(*args, **named)
-                found.add(self._default_key(bound, _FORGET_ADVICE)[0])
+                found.add(self._default_key(_with_defaults(bound), _FORGET_ADVICE)[0])
             except (TypeError, InvalidArgument) as error:
                 errors.append(error)
             if selves and not errors and args and not isinstance(args[0], Enum | None):
@@ -133,15 +138,14 @@ class FunctionCalls:
         return found
 
     def _default_key(
-        self, bound: inspect.BoundArguments, advice: str
+        self, arguments: Mapping[str, Any], advice: str
     ) -> tuple[str, dict[str, object]]:
         """Return the key, and the details of the arguments that have any."""
-        bound.apply_defaults()
         described, found = {}, {}
         for one in self._kept:
-            if one.name not in bound.arguments:
+            if one.name not in arguments:
                 raise TypeError(f"missing a required argument: {one.name!r}")
-            value = bound.arguments[one.name]
+            value = arguments[one.name]
             value = list(value) if one.kind is one.VAR_POSITIONAL else value
             try:
                 described[one.name] = describe(value)
@@ -207,6 +211,11 @@ class FunctionCalls:
                     f"status, the headers and the cookies that it gives to {one.name!r}: cache a "
                     "function that returns the data, and call it from the route"
                 )
+
+
+def _with_defaults(bound: inspect.BoundArguments) -> dict[str, Any]:
+    bound.apply_defaults()
+    return bound.arguments
 
 
 def _is_constant_of(function: object, text: str) -> bool:

@@ -9,8 +9,10 @@ from datetime import datetime
 from typing import Any, Final
 
 from kvorum import limits
+from kvorum._toolkit import local_reads
 from kvorum.codecs import Codec
 from kvorum.entry import Entry, instant
+from kvorum.model import AtomicResult
 from kvorum.patterns.cache.groups import concurrently, groups_of
 from kvorum.patterns.cache.records import (
     FORMAT,
@@ -52,7 +54,7 @@ class Lookup:
     is_fresh: bool = False
     """The entry is valid, and its `ttl` is not over."""
     revision: int = 0
-    """The revision of the store. Like the lease, it is known only after a `read` with a plan."""
+    """The revision of the store. Like the lease, it is known only after a read `with_lease`."""
     lease_seconds: float | None = None
     """How long another caller may compute the value at most. None if there is no lease."""
     lease_revision: int = 0
@@ -75,7 +77,12 @@ class Reader:
         """For each key, the other records that its entry depended on when it was last used."""
 
     async def read(
-        self, wanted: Iterable[str], plan: Plan | None, timeout: float | None
+        self,
+        wanted: Iterable[str],
+        plan: Plan | None,
+        timeout: float | None,
+        *,
+        with_lease: bool = False,
     ) -> dict[str, Lookup]:
         """Read each entry at one revision with the records that decide whether it is valid.
 
@@ -83,21 +90,18 @@ class Reader:
         plan, a second round trip is necessary.
         """
         records = self._records
-        own = [] if plan is None else [records.lease_key(plan.key), *(t.key for t in plan.tags)]
+        own = [] if plan is None else [tag.key for tag in plan.tags]
+        leases = [records.lease_key(plan.key)] if plan and with_lease else []
         entry_keys = {key: records.entry_key(key) for key in wanted}
         pending = {
-            key: {entry_key, *own, *self._remembered.get(key, ())}
+            key: {entry_key, *own, *leases, *self._remembered.get(key, ())}
             for key, entry_key in entry_keys.items()
         }
         lookups: dict[str, Lookup] = {}
 
         async def read_group(group: Sequence[str]) -> None:
             names = list({name for key in group for name in pending[key]})
-            reading = records.kv.atomic()
-            for name in names:
-                reading.get(name, type="bytes")
-            result = await reading.commit(consistency=self._consistency, timeout=deadline.left())
-            found = dict(zip(names, result.results, strict=True))
+            found, result = await self._get(names, deadline.left())
             for key in group:
                 stored, metadata = self._with_metadata(found[entry_keys[key]])
                 needed = self._needed(key, metadata)
@@ -110,8 +114,8 @@ class Reader:
                     records.forget(key, metadata.captured)
                 seen = lookups[key] = self._judge(stored, metadata, needed, found, plan)
                 seen.entry_revision = _revision(found[entry_keys[key]])
-                if plan is not None and not seen.is_fresh:
-                    lease = found[own[0]]
+                if leases and result and not seen.is_fresh:
+                    lease = found[leases[0]]
                     seen.revision, seen.lease_revision = result.revision, _revision(lease)
                     seen.lease_seconds = _remaining_seconds(lease, result.at)
 
@@ -123,12 +127,23 @@ class Reader:
                 deadline = Deadline.of(records.kv, timeout)
         return lookups
 
+    async def _get(self, names: list[str], seconds: float) -> tuple[_Found, AtomicResult | None]:
+        kv, consistency = self._records.kv, self._consistency
+        if len(names) == 1:
+            entry = await kv.get(names[0], type="bytes", consistency=consistency, timeout=seconds)
+            return {names[0]: entry}, None
+        reading = kv.atomic()
+        for name in names:
+            reading.get(name, type="bytes")
+        result = await reading.commit(consistency=consistency, timeout=seconds)
+        return dict(zip(names, result.results, strict=True)), result
+
     async def get_many(self, wanted: Collection[str], timeout: float | None) -> dict[str, Lookup]:
         """Like `read` without a plan, but prefer the copies of the near cache."""
         if (near := self._records.near) is None:
             return await self.read(wanted, None, timeout)
         deadline = Deadline.of(self._records.kv, timeout)
-        copies = {key: self.peek(near, key, None) for key in wanted}
+        copies = {key: self.peek(key, None, None) for key in wanted}
 
         async def load(key: str) -> None:
             copies[key] = await self.load(near, key, None, deadline.left())
@@ -140,16 +155,29 @@ class Reader:
             lookups |= await self.read(others, None, deadline.left())
         return lookups
 
-    def peek(self, near: NearCache, key: str, plan: Plan | None) -> Lookup | None:
-        """Like `read`, from the copies of the near cache. Return None if a copy is missing."""
+    def peek(self, key: str, plan: Plan | None, timeout: float | None) -> Lookup | None:
+        """Like `read`, from the near cache or a store in this process. None if that is not enough.
+
+        The tags are read after the entry, so no earlier invalidation is missed.
+        """
+        near = self._records.near
+
+        def get(name: str) -> Entry[bytes] | None:
+            if near is None:
+                return local_reads.peek(self._records.kv, name, timeout)
+            return near.peek(name, type="bytes")
+
         try:
-            entry = near.peek(self._records.entry_key(key), type="bytes")
-            stored, metadata = self._with_metadata(entry)
-            if metadata.has_foreign_tags:
+            stored = get(self._records.entry_key(key))
+            metadata = decode_metadata(stored.metadata, self._records.name) if stored else _NO_ENTRY
+            if metadata is None or (near is not None and metadata.has_foreign_tags):
                 return None
             needed = self._needed(key, metadata)
-            found = {other: near.peek(other, type="bytes") for other in needed}
+            found = {other: get(other) for other in needed}
         except KeyError:
+            return None
+        is_replaced = metadata.turns_stale and _revision(found[needed[-1]]) > _revision(stored)
+        if near is None and is_replaced:  # The record for freshness belongs to a later entry.
             return None
         return self._judge(stored, metadata, needed, found, plan)
 

@@ -36,6 +36,7 @@ from typing import Any, Final
 
 from kvorum import keys
 from kvorum._toolkit import paging
+from kvorum._toolkit.local_reads import peek
 from kvorum.atomic import Atomic
 from kvorum.codecs import JSON
 from kvorum.durations import Duration, to_seconds, ttl_to_milliseconds
@@ -49,7 +50,9 @@ from kvorum.patterns.sessions.results import Session, SessionPage
 from kvorum.patterns.sessions.tokens import ID_BYTES, ID_LENGTH, RETIRED_SECONDS, Token
 from kvorum.patterns.shared.arguments import Id, check_id, check_text
 from kvorum.toolkit import (
+    DECLINED,
     Deadline,
+    Declined,
     StrongConsistency,
     check_one_partition,
     check_strong_consistency,
@@ -176,6 +179,26 @@ class SessionStore:
         """Read a session. None if it does not exist. `InvalidToken` if the text is not a token."""
         found = await self._read(Token.parse(token), timeout, self._consistency)
         return None if found is None or found.is_over else found.session
+
+    def _get_at_once(self, token: str, timeout: float | None) -> Session | Declined:
+        """The result of `get` and `refresh`, if this process has a session that needs no write."""
+        parsed, kv = Token.parse(token), self._kv
+        try:
+            data = peek(kv, self._data(parsed.id), timeout)
+            refreshed = peek(kv, self._refreshed(parsed.id), None)
+            end = peek(kv, self._end(parsed.id), None)
+            # If the token is valid now, it was valid during the earlier reads.
+            life = peek(kv, self._life(parsed), None)
+        except KeyError:
+            return DECLINED
+        if refreshed is None or refreshed.expires_at is None or REFRESH.get(parsed.text):
+            return DECLINED
+        # The time of the store is before the expiry of `refreshed`.
+        found = session_in(life, data, end, refreshed.expires_at, self._lifetime)
+        return found.session if found and not found.is_over and found.new_end is None else DECLINED
+
+    def _refresh_at_once(self, token: str, timeout: float | None) -> Session | Declined:
+        return self._get_at_once(token, timeout)
 
     async def refresh(self, token: str, *, timeout: float | None = None) -> Session | None:
         """Read a session, and restart its idle time. Return None if the session does not exist.

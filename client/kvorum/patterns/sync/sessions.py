@@ -16,7 +16,7 @@ from kvorum.patterns.sessions import Fields, Session, SessionPage
 from kvorum.patterns.shared import threads
 from kvorum.patterns.shared.arguments import Id
 from kvorum.sync import SyncKV
-from kvorum.toolkit import StrongConsistency
+from kvorum.toolkit import DECLINED, StrongConsistency
 
 __all__ = ["Session", "SessionPage", "SessionStore"]
 
@@ -90,6 +90,9 @@ class SessionStore:
 
     def get(self, token: str, *, timeout: float | None = None) -> Session | None:
         """Read a session. None if it does not exist. `InvalidToken` if the text is not a token."""
+        found = self._inner._get_at_once(token, timeout)
+        if found is not DECLINED:
+            return found
         return self._kv.run(lambda _: self._inner.get(token, timeout=timeout), start_here=True)
 
     def refresh(self, token: str, *, timeout: float | None = None) -> Session | None:
@@ -99,6 +102,9 @@ class SessionStore:
         session still ends at its maximum age. A full store returns the session without refreshing
         it, so that its user can still log out.
         """
+        found = self._inner._refresh_at_once(token, timeout)
+        if found is not DECLINED:
+            return found
         return self._kv.run(lambda _: self._inner.refresh(token, timeout=timeout), start_here=True)
 
     def update(

@@ -1,0 +1,19 @@
+"""Reads for the `_at_once` methods of patterns, which blocking callers try first."""
+
+from kvorum._shared.declined import DECLINED
+from kvorum._threads.together import stay_alone
+from kvorum.codecs import BYTES
+from kvorum.entry import Entry
+from kvorum.kv import KV
+
+
+def peek(kv: KV, key: str, timeout: float | None) -> Entry[bytes] | None:
+    """Like a linearizable `KV.get`, but raise `KeyError` unless this process has the answer.
+
+    Each call reads at its own revision.
+    """
+    entry = kv._get_at_once(key, None, BYTES, None, None, timeout)  # noqa: SLF001 - only patterns need this
+    if entry is DECLINED:
+        raise KeyError(key)
+    stay_alone()  # Only the first call of a function can join a batch.
+    return entry
