@@ -119,14 +119,9 @@ def test_the_links_of_messages_lead_to_a_section() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", releases.VERSIONS)
-def test_the_links_of_a_release_lead_to_a_section(version: str, tmp_path: Path) -> None:
-    """If a page no longer exists, the table of renamed pages must name its successor."""
-    table = (DOCS / "reference/compatibility.md").read_text("utf-8")
-    renamed = re.findall(r"^\| docs/(\S+) \| \[", table, re.M)
-    links = links_in(releases.extract(version, tmp_path, *PRODUCT))
-    lost = [link for link in links if not exists(link) and link.partition("#")[0] not in renamed]
-    assert lost == []
+def test_the_links_of_the_previous_release_lead_to_a_section(tmp_path: Path) -> None:
+    links = links_in(releases.extract(releases.PREVIOUS, tmp_path, *PRODUCT))
+    assert [link for link in links if not exists(link)] == []
 
 
 @pytest.mark.parametrize(

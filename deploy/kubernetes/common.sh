@@ -107,7 +107,7 @@ silent() {
 }
 
 # transfers [MEMBER]: print a line with a progress bar for each transfer that advances, and a line
-# that begins with `!` for each obstacle. Nodes up to version 0.10.0 report neither.
+# that begins with `!` for each obstacle.
 transfers() {
     in_cluster kvorum status --json 2>/dev/null | awk -F'"' -v wanted="${1:-}" '
         function number(text) { gsub(/[^0-9]/, "", text); return text + 0 }

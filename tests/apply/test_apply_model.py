@@ -332,7 +332,7 @@ async def test_a_run_begins_again_after_the_change_of_another_run(leader: Cluste
     assert leader.tokens() == {"b1"}
 
 
-async def test_an_older_leader_gets_a_renamed_role_in_a_safe_order(leader: Cluster) -> None:
+async def test_a_refused_batch_renames_a_role_in_a_safe_order(leader: Cluster) -> None:
     def refuse(change: AccessChange) -> None:
         if change.HasField("batch"):
             raise InvalidArgument("the change is empty, or newer than this node")

@@ -416,13 +416,12 @@ def test_a_subchart_is_installed_and_restored_after_the_loss_of_all_volumes(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", ["0.4.0", PREVIOUS])
-def test_an_installation_of_an_earlier_chart_is_upgraded(plane: ControlPlane, version: str) -> None:
+def test_an_installation_of_the_previous_chart_is_upgraded(plane: ControlPlane) -> None:
     (folder := plane.directory / "earlier").mkdir(exist_ok=True)
-    extract(version, folder, str(CHART))
-    release = Release(plane, f"kvorum-{version.replace('.', '-')}")
+    extract(PREVIOUS, folder, str(CHART))
+    release = Release(plane, f"kvorum-{PREVIOUS.replace('.', '-')}")
     values = "--values values.yaml"
-    earlier = f"earlier/{version}/{CHART} --set image.tag=previous"
+    earlier = f"earlier/{PREVIOUS}/{CHART} --set image.tag=previous"
     plane.must(f"helm install {release.name} {earlier} {values} {WAIT}")
     release.execute("kvorum put greeting 1 --namespace shop")
 

@@ -25,7 +25,7 @@ from tests.support.deploy.manifests import (
     render,
 )
 from tests.support.deploy.pods import node_settings, quantity, read_variables, started
-from tests.support.releases import python_of, since
+from tests.support.releases import PREVIOUS, python_of
 
 pytestmark = pytest.mark.slow
 
@@ -89,10 +89,9 @@ def test_the_settings_fit_the_pod(objects: list[Object]) -> None:
             assert port["port"] == ports[port["targetPort"]] == ports[port["name"]]
 
 
-@pytest.mark.parametrize("version", since("0.2.0-dev"))
-def test_an_older_image_accepts_the_settings_of_the_pod(version: str, tmp_path: Path) -> None:
+def test_the_previous_image_accepts_the_settings_of_the_pod(tmp_path: Path) -> None:
     """The manifests may be applied before the image changes, or stay during a rollback."""
-    python = python_of(version, tmp_path)
+    python = python_of(PREVIOUS, tmp_path)
     objects = render(KUBERNETES / "base")
     start = started(objects, nodes(objects)[2], pod="kvorum-0")
     command = [python, "-P", "-m", "kvorum.cli", *start.command[1:], "--check-config"]

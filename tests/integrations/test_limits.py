@@ -160,7 +160,7 @@ def test_the_oldest_hit_is_known_before_a_call_is_refused(memory: KvorumStorage)
     assert 1_000_000 - 60 <= start <= 1_000_000 - age + 0.01
 
 
-def test_nodes_of_version_0_1_know_only_the_newest_hit(memory: KvorumStorage) -> None:
+def test_the_answer_to_a_retry_has_only_the_newest_hit(memory: KvorumStorage) -> None:
     async def answer(*_: object, **__: object) -> RateLimitState:
         return RateLimitState(allowed=True, remaining=9_998, retry_after=0, reset_after=10)
 

@@ -18,13 +18,11 @@ from kvorum import errors
 from kvorum.local_cluster.cluster import LocalCluster
 from tests.releases import pattern_calls
 from tests.releases.pattern_calls import CALLS
-from tests.support.releases import PATTERNS, VERSIONS
+from tests.support.releases import PATTERNS, PREVIOUS
 from tests.support.workers import CURRENT, Worker, worker
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
-OLD = ("0.2.0", *VERSIONS[-2:])
-"""The first release with all patterns, and those that most workers have during a deploy."""
 SEEDS = range(int(os.environ.get("WORKER_SEEDS", "1")))
 ROUNDS = 20
 """How often each call of a pattern is made."""
@@ -66,9 +64,9 @@ def new(target: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Worke
         yield one
 
 
-@pytest.fixture(scope="module", params=OLD)
-def old(request, target: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Worker]:
-    with prepared(request.param, tmp_path_factory.mktemp("old"), target) as one:
+@pytest.fixture(scope="module")
+def old(target: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Worker]:
+    with prepared(PREVIOUS, tmp_path_factory.mktemp("old"), target) as one:
         yield one
 
 

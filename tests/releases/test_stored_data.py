@@ -17,9 +17,11 @@ from kvorum.local_cluster.cluster import LocalCluster
 from kvorum.local_cluster.processes import free_ports
 from kvorum_node.bootstrap.addresses import set_addresses
 from kvorum_node.config import NodeConfig
+from kvorum_node.machine import levels
 from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.node.served import serving
 from tests.support.releases import PATTERNS, PREVIOUS, VERSIONS
+from tools.chaos.nodes import until
 from tools.releases import sample_program as sample
 from tools.releases.history import RELEASES
 from tools.releases.stored_data import ARCHIVE
@@ -61,6 +63,25 @@ async def check(kv: KV, expected: dict[str, Any]) -> None:
         done = []
         await patterns.Queue(kv, "mails").run(lambda job: done.append(job.value), until_empty=True)
         assert done == ["first", "second"]
+
+
+async def check_features(kv: KV, addresses: list[str]) -> None:
+    """The cluster serves a feature of each level at once, and all nodes get the newest level."""
+    await kv.namespaces.create("evicting", quota=1 << 30, evict=True)
+    for store in (kv, kv.namespace("evicting")):
+        lease, revision = await store.leases.grant(600), await store.revision()
+        writing = store.atomic().check("leased", unchanged_since=revision)
+        await writing.put("leased", 1, lease=lease.id).commit()
+        await store.leases.revoke(lease.id)
+        assert await store.get("leased") is None
+    async with AccessAdmin(addresses) as admin:
+
+        async def has_level() -> bool:
+            found = {(await admin.status(address)).feature_level for address in addresses}
+            return found == {levels.SUPPORTED}
+
+        await until("the feature level is raised", has_level)
+        assert await admin.verify()
 
 
 async def check_access(addresses: list[str], expected: dict[str, Any]) -> None:
@@ -116,6 +137,7 @@ async def test_a_stopped_cluster(version: str, tmp_path: Path) -> None:
         await asyncio.gather(*(stack.enter_async_context(serving(one)) for one in configs))
         async with kvorum.open(f"kvorum://{','.join(addresses)}", timeout=DEADLINE_SECONDS) as kv:
             await check(kv, expected)
+            await check_features(kv, addresses)
         await check_access(addresses, expected)
 
 

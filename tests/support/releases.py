@@ -26,10 +26,6 @@ PATTERNS = {
 """The classes and modules of `kvorum.patterns` that store keys."""
 
 
-def since(version: str) -> tuple[str, ...]:
-    return VERSIONS[VERSIONS.index(version) :]
-
-
 def is_available(version: str) -> bool:
     """Whether git has the release. In continuous integration, a missing one fails the test."""
     found = history.has_commit(history.COMMITS.get(version, version))

@@ -43,7 +43,7 @@ _TRACK_SECONDS: Final = 2.0
 """How often the guard notes the descendants of the command, if it cannot adopt them."""
 
 _HELPER: Final = b" -P -m kvorum_node.sharing."
-"""A part of the command line of a helper process, also in older versions."""
+"""A part of the command line of a helper process."""
 
 _PROC: Final = Path("/proc")
 _PR_SET_PDEATHSIG: Final = 1

@@ -161,7 +161,7 @@ class _Windows:
         count, now = highest - state.remaining, time.time()
         if count == 0:
             return now, 0
-        # Nodes of version 0.1 do not send `more_after`, nor does an answer to a repeated request.
+        # The answer to a repeated request has no `more_after`.
         return now + (state.more_after or state.reset_after) - expiry, count
 
     async def _limit(

@@ -95,7 +95,7 @@ def test_the_status_explains_a_full_disk_once_and_as_text(admin: FakeAdmin) -> N
     assert "is stalled" not in out
 
 
-def test_old_nodes_report_only_that_a_member_is_stalled(admin: FakeAdmin) -> None:
+def test_a_member_can_be_stalled_without_a_transfer(admin: FakeAdmin) -> None:
     admin.leader.members.add(name="n4", stalled=True)
     out = run("status").out
     assert "n4 is stalled" in out

@@ -338,7 +338,7 @@ async def test_an_error_says_that_no_node_is_the_leader(three: list[FakeCluster]
             await admin.find_leader(timeout=0.3)
 
 
-async def test_an_error_names_a_leader_that_an_old_node_cannot_relay_to(
+async def test_an_error_names_a_leader_to_which_no_node_relays(
     three: list[FakeCluster],
 ) -> None:
     status = three[0].answers["GetStatus"]()

@@ -17,14 +17,11 @@ from kvorum.local_cluster.processes import free_ports
 from kvorum.security.certificates import CertificateDirectory, Kind
 from kvorum.security.connection import Security
 from kvorum.security.tls import TLS
-from kvorum_node.bootstrap import new_cluster
-from kvorum_node.raft.types import NodeId
 from kvorum_node.storage.data_directory import stored_identity
 from tests.support import command_line
 from tests.support.cluster.workload import until
 from tests.support.node.nameless import Nameless
 from tests.support.node.secured import Certificates
-from tests.support.releases import python_of
 from tools.support.port_forwards import Link
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(600)]
@@ -241,27 +238,6 @@ async def test_an_answer_from_another_node_does_not_count(make: Make) -> None:
     first.start()
     second.start()
     await until_blocked(first, f"but {third.address} leads to the node {second.address}")
-
-
-async def test_a_node_of_an_older_release_never_counts_as_empty(make: Make, tmp_path: Path) -> None:
-    first, old = make(2)
-    old.python = python_of("0.3.0", tmp_path)
-    del old.settings["bootstrap_nodes"]
-    old.start()
-    await old.says("no node answers")
-    first.start()
-    await until_blocked(first, f"but {old.address} has not confirmed")
-    old.kill()
-    founded = new_cluster.begin(old.directory, node=NodeId(1), address=old.address)
-    old.start()
-    assert await until_one_cluster(first, old) == founded.identity.cluster_id
-
-    # An operator may reduce the cluster to one node without changing the list.
-    async with ClusterAdmin([first.address]) as admin:
-        await admin.remove_member("n1")
-    assert await first.end() == 0
-    first.start()
-    await until_probe(first)
 
 
 async def save_backup(node: Nameless, path: Path) -> None:

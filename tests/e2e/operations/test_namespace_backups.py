@@ -4,7 +4,6 @@ import asyncio
 import json
 import shutil
 import subprocess
-import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -19,7 +18,6 @@ from kvorum_node.group.snapshots.revisions import SKIPPED_REVISIONS
 from kvorum_node.namespaces.store import SKIPPED_GROUPS
 from tests.support import command_line
 from tests.support.eventually import DEADLINE_SECONDS, eventually
-from tests.support.releases import is_available, python_of
 from tools.support import shell
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.asyncio(loop_scope="session")]
@@ -100,12 +98,6 @@ async def test_backups_are_restored_into_a_running_and_into_a_new_cluster(
     assert (saved["format"], counts) == (3, {"default": 1, "shop": 12, "cache": 12})
     await run("snapshot", "save", alone, "--namespace", "cache", "--max-format", 1, *target)
     assert "cache/2" in (await run("snapshot", "verify", alone)).out
-    if is_available("0.2.0-dev"):
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(sys, "executable", python_of("0.2.0-dev", tmp_path))
-            old = await shell.run("snapshot", "save", str(tmp_path / "old"), *target)
-        assert (old.returncode, "would lack them" in " ".join(old.stderr.split())) == (1, True)
-
     for kill_node in (False, True):
         await interrupt_a_restore(cluster, alone, kill_node=kill_node)
     assert "has all its replicas" in (await run("namespace", "restore", "half", alone, *target)).err

@@ -1,4 +1,4 @@
-"""Tests upgrades from older releases: under load, with snapshots, and with a rollback."""
+"""Tests upgrades from the previous release, and the refusal of older peers."""
 
 import asyncio
 import os
@@ -16,17 +16,17 @@ import pytest
 import kvorum
 from kvorum import KV
 from kvorum.admin import ClusterAdmin
-from kvorum.errors import FeatureUnavailable, InvalidArgument
-from kvorum.local_cluster.cluster import LocalCluster, NodeFailed
+from kvorum.local_cluster.cluster import LocalCluster
 from kvorum.local_cluster.rolling_restart import wait_until_ready
 from kvorum.patterns import RateLimiter
-from kvorum_node.machine import levels
+from kvorum_node.bootstrap.joining import CannotJoin, first_identity
+from kvorum_node.config import NodeConfig
 from kvorumpb.v1.kv_pb2 import PutRequest
 from tests.support.cluster.fleet import running_fleet
 from tests.support.cluster.workload import Workload, assert_found, let_lead
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.node.state_files import databases_in
-from tests.support.releases import python_of, since
+from tests.support.releases import PREVIOUS, VERSIONS, python_of
 from tools.chaos.nodes import until
 from tools.support.wire_client import WireClient
 
@@ -59,9 +59,8 @@ class Versions:
         with mock.patch.object(sys, "executable", self._old_python):
             await self._cluster.restart(name)
 
-    async def run_new(self, name: str, *, max_level: int = 0) -> None:
-        with mock.patch.dict(os.environ, KVORUM_MAX_FEATURE_LEVEL=str(max_level)):
-            await self._cluster.restart(name)
+    async def run_new(self, name: str) -> None:
+        await self._cluster.restart(name)
 
     async def leave_behind(self, name: str, *, leader: str) -> None:
         """Kill a node, and write until the leader has deleted the entries that it lacks."""
@@ -80,17 +79,11 @@ class Versions:
 
         await until("all nodes have the same state", have_one_hash)
 
-    async def has_files_level(self) -> bool:
-        return (
-            await self._admin.status(await self._admin.find_leader())
-        ).feature_level >= levels.FILES
-
 
 @pytest.mark.timeout(600)
 async def test_nodes_are_upgraded_in_the_middle_of_transfers(
     empty_cluster: LocalCluster, tmp_path: Path
 ) -> None:
-    """0.10.0 is the last version whose followers do not report how far they have read the files."""
 
     async def begin_transfer(name: str, *, leader: str, start: Awaitable[None]) -> None:
         await versions.leave_behind(name, leader=leader)
@@ -100,10 +93,9 @@ async def test_nodes_are_upgraded_in_the_middle_of_transfers(
         await eventually(lambda: {*folder.glob("states/1/*")} - before, pause_seconds=0.05)
 
     cluster, flags = empty_cluster, ("--log-max-bytes=65536", "--snapshot-rate-bytes=1048576")
-    old_python = await start_old(cluster, "0.10.0", tmp_path, *flags)
+    old_python = await start_old(cluster, PREVIOUS, tmp_path, *flags)
     async with ClusterAdmin([node.address for node in cluster.nodes]) as admin:
         versions = Versions(cluster, admin, old_python)
-        await until("the level is raised", versions.has_files_level)
         async with kvorum.open(cluster.target, type="bytes", timeout=DEADLINE_SECONDS) as kv:
             for number in range(40):
                 await kv.put(f"large:{number}", os.urandom(200_000))
@@ -127,35 +119,20 @@ async def test_snapshots_work_at_every_step_of_an_upgrade(
     empty_cluster: LocalCluster, tmp_path: Path
 ) -> None:
     cluster = empty_cluster
-    old_python = await start_old(cluster, "0.2.0-dev", tmp_path, "--log-max-bytes=65536")
+    old_python = await start_old(cluster, PREVIOUS, tmp_path, "--log-max-bytes=65536")
     async with ClusterAdmin([node.address for node in cluster.nodes]) as admin:
         versions = Versions(cluster, admin, old_python)
 
         await versions.leave_behind("n3", leader="n1")  # from old to new
-        await versions.run_new("n3", max_level=levels.ACCESS)
+        await versions.run_new("n3")
         await versions.agree()
 
         await versions.leave_behind("n2", leader="n3")  # from new to old
         await versions.run_old("n2")
         await versions.agree()
 
-        await versions.run_new("n1")
-        await versions.leave_behind("n2", leader="n3")  # from new to new, while n3 holds the level
-        await versions.run_new("n2")
+        await versions.run_old("n3")  # a rollback
         await versions.agree()
-        for name in NAMES:
-            await versions.run_old(name)
-        await versions.agree()
-
-        for name in NAMES:
-            await versions.run_new(name)
-        await until("the feature level is raised", versions.has_files_level)
-        await versions.leave_behind("n3", leader="n1")
-        await versions.run_new("n3")
-        await versions.agree()
-        assert any(name.startswith("states/") for name in databases_in(cluster.node("n3").data_dir))
-        with pytest.raises(NodeFailed, match="has format 2"):
-            await versions.run_old("n3")
 
 
 @asynccontextmanager
@@ -189,84 +166,23 @@ async def update(cluster: LocalCluster, name: str, *, leader: str) -> None:
 
 
 @pytest.mark.timeout(300)
-async def test_no_call_fails_during_an_upgrade_and_the_first_moves(
-    empty_cluster: LocalCluster, tmp_path: Path
-) -> None:
-    cluster = empty_cluster
-    old_python = await start_old(cluster, "0.2.0-dev", tmp_path)
-    async with (
-        kvorum.open(cluster.target, timeout=DEADLINE_SECONDS) as kv,
-        under_load(kv, cluster, old_python),
-    ):
-        first, second, last = await leader_first(cluster)
-        with pytest.raises(FeatureUnavailable, match="update"):
-            await kv.namespaces.create("shop")
-        with pytest.raises(InvalidArgument, match="a field that this version does not know"):
-            await kv.put("leased", 1, lease=1)
-        await update(cluster, first, leader=second)
-        await update(cluster, second, leader=first)
-        with pytest.raises(FeatureUnavailable, match=f"feature level 5.*: {last} needs an update"):
-            await kv.namespaces.create("shop")
-        with pytest.raises(FeatureUnavailable, match=f"feature level 6.*: {last} needs an update"):
-            await kv.leases.grant(10)
-        await update(cluster, last, leader=first)
-        await kv.namespaces.create("shop", replicas=1)
-
-        async def has_grown() -> bool:
-            [group] = (await kv.namespaces.get("shop")).groups
-            return [replica.state for replica in group.replicas] == ["active"] * 3
-
-        async with Workload(kv.namespace("shop"), writers=8) as in_shop:
-            await kv.namespaces.set("shop", replicas=3)
-            await until("shop has three replicas", has_grown)
-        assert in_shop.failures == []
-        await assert_found(in_shop)
-
-
-@pytest.mark.timeout(300)
-async def test_no_call_fails_during_an_upgrade_with_namespaces(
-    empty_cluster: LocalCluster, tmp_path: Path
-) -> None:
-    cluster = empty_cluster
-    old_python = await start_old(cluster, "0.2.0", tmp_path)
-    async with kvorum.open(cluster.target, timeout=DEADLINE_SECONDS) as kv:
-        await kv.namespaces.create("shop")
-        await kv.namespaces.create("parts", partitions=3)
-        create_cache = partial(kv.namespaces.create, "cache", quota=1 << 30, evict=True)
-        async with (
-            under_load(kv, cluster, old_python),
-            under_load(kv.namespace("shop"), cluster, old_python),
-            under_load(kv.namespace("parts"), cluster, old_python),
-        ):
-            first, second, last = await leader_first(cluster)
-            await update(cluster, first, leader=second)
-            with pytest.raises(FeatureUnavailable, match=r"evicts.*is older: update the nodes"):
-                await create_cache()
-            await update(cluster, second, leader=first)
-            with pytest.raises(FeatureUnavailable, match=f"level 7.*: {last} needs an update"):
-                await create_cache()
-            await update(cluster, last, leader=first)
-            assert (await create_cache()).evict
-
-
-@pytest.mark.timeout(300)
-@pytest.mark.parametrize("version", since("0.3.0"))
 async def test_calls_and_rate_limits_outlast_an_upgrade(
-    empty_cluster: LocalCluster, tmp_path: Path, version: str
+    empty_cluster: LocalCluster, tmp_path: Path
 ) -> None:
     cluster = empty_cluster
-    old_python = await start_old(cluster, version, tmp_path)
+    old_python = await start_old(cluster, PREVIOUS, tmp_path)
     async with kvorum.open(cluster.target, timeout=DEADLINE_SECONDS) as kv:
         await kv.namespaces.create("cache", quota=1 << 30, evict=True)
+        await kv.namespaces.create("parts", partitions=3)
         daily = RateLimiter(kv, "api", limit=3, window=86400)
         async with (
             under_load(kv, cluster, old_python),
             under_load(kv.namespace("cache"), cluster, old_python),
+            under_load(kv.namespace("parts"), cluster, old_python),
         ):
             first, second, last = await leader_first(cluster)
             for name, leader in ((first, second), (second, first), (last, first)):
                 assert await daily.check("ann")
-                # An old follower would stop if a new leader used level 8 for this check.
                 await (
                     kv.atomic()
                     .check(name, unchanged_since=await kv.revision())
@@ -279,12 +195,11 @@ async def test_calls_and_rate_limits_outlast_an_upgrade(
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("version", since("0.4.0"))
 async def test_old_and_new_nodes_forward_to_each_other(
-    empty_cluster: LocalCluster, tmp_path: Path, version: str
+    empty_cluster: LocalCluster, tmp_path: Path
 ) -> None:
     cluster = empty_cluster
-    old_python = await start_old(cluster, version, tmp_path)
+    old_python = await start_old(cluster, PREVIOUS, tmp_path)
     async with (
         kvorum.open(cluster.target, timeout=DEADLINE_SECONDS) as kv,
         under_load(kv, cluster, old_python),
@@ -297,6 +212,49 @@ async def test_old_and_new_nodes_forward_to_each_other(
                 async with WireClient(node.address) as client:
                     await until(f"{node.name} accepts a write", partial(accepts_write, client))
             await fleet.progress()
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("version", ["0.2.0-dev", VERSIONS[-2]])
+async def test_an_older_cluster_must_stop_for_its_upgrade(
+    empty_cluster: LocalCluster, tmp_path: Path, version: str
+) -> None:
+    cluster = empty_cluster
+    old_python = await start_old(cluster, version, tmp_path)
+    async with ClusterAdmin([node.address for node in cluster.nodes]) as admin:
+        versions, address = Versions(cluster, admin, old_python), cluster.node("n3").address
+
+        async def put(key: str) -> None:
+            arguments = ("-P", "-m", "kvorum.cli", "put", key, "1", "--target", cluster.target)
+            assert await (await asyncio.create_subprocess_exec(old_python, *arguments)).wait() == 0
+
+        await let_lead(cluster, "n1")
+        await put("before")
+        await versions.agree()
+        before = await admin.status(address)
+        cluster.kill("n3")
+        cluster._spawn("n3")
+        await eventually(
+            lambda: "Upgrade all nodes to 0.12.0 first" in "".join(cluster.log_tail("n3", 100)),
+            pause_seconds=0.05,
+        )
+        await put("meanwhile")
+        refusing = await admin.status(address)
+        assert (refusing.term, refusing.last_index) == (before.term, before.last_index)
+        assert not refusing.leader
+
+        config = NodeConfig(name="n4", data_dir=tmp_path / "n4", join=[cluster.node("n1").address])
+        with pytest.raises(CannotJoin, match="stop all nodes and start the new version"):
+            await first_identity(config)
+
+        await versions.run_old("n3")
+        await versions.agree()
+
+    await cluster.down()
+    await cluster.up()
+    async with kvorum.open(cluster.target, timeout=DEADLINE_SECONDS) as kv:
+        assert [entry.key async for entry in kv.scan()] == ["before", "meanwhile"]
+        await kv.namespaces.create("cache", quota=1 << 30, evict=True)
 
 
 async def accepts_write(client: WireClient) -> bool:
@@ -316,7 +274,7 @@ with kvorum.open_sync(sys.argv[1]) as kv:
     if kv.get("runs").value == 1:
         os._exit(0)
 """
-    old_python = python_of("0.4.0", tmp_path)
+    old_python = python_of(PREVIOUS, tmp_path)
     for runs, python in enumerate((old_python, sys.executable, old_python), start=1):
         process = await asyncio.create_subprocess_exec(
             python, "-c", program, tmp_path / "store", stdout=PIPE

@@ -297,9 +297,8 @@ async def test_a_certificate_must_contain_the_ip_address(example: Path, node: Se
     assert "does not match" in printed
 
 
-@pytest.mark.parametrize("version", ["0.2.0", PREVIOUS])
-async def test_nodes_of_earlier_releases(example: Path, tmp_path: Path, version: str) -> None:
-    python = python_of(version, tmp_path)
+async def test_nodes_of_the_previous_release(example: Path, tmp_path: Path) -> None:
+    python = python_of(PREVIOUS, tmp_path)
     addresses = {f"n{n}": f"127.0.0.1:{port}" for n, port in enumerate(free_ports(3), 1)}
     members = ",".join(map("=".join, addresses.items()))
     nodes = {

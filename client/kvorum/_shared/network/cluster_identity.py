@@ -53,10 +53,7 @@ class ClusterIdentity:
         directories: Mapping[str, int] | None = None,
         member_count: int = 0,
     ) -> None:
-        """Raise Unavailable if the node is not in the cluster that the store reached first.
-
-        Old versions of nodes do not report their cluster, and are accepted.
-        """
+        """Raise Unavailable if the node is not in the cluster that the store reached first."""
         self._refusals.pop(address, None)
         if not cluster_id:
             return

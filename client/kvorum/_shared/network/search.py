@@ -186,7 +186,7 @@ class _Search:
         if outcome.cluster_id != member.cluster_id:
             problem = f"is {outcome.name} of another cluster, {outcome.cluster_id}"
         elif route.member not in ("", outcome.name):
-            problem = f"is {outcome.name}, whose version cannot relay calls to {member.name}"
+            problem = f"is {outcome.name}, and has not relayed the call to {member.name}"
         else:
             return outcome
         return NoNodeReachable(f"{route.address} {problem}", nodes=[route.address])

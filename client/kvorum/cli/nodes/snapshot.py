@@ -36,8 +36,8 @@ MaxFormatOption = Annotated[
         min=1,
         max=2,
         metavar="N",
-        help="The highest format of the data. Format 1 is much slower, but older versions"
-        " can restore it, and it contains no data whose history was deleted.",
+        help="The highest format of the data. Format 1 is much slower, but it contains"
+        " no data whose history was deleted.",
     ),
 ]
 OnlyOption = Annotated[
@@ -96,8 +96,8 @@ def save(
     The command prefers a follower. A node creates up to two snapshots at a time, and meanwhile
     keeps overwritten data on its disk. It sends at most `snapshot_rate_bytes` per second, and
     spends at most two thirds of its time on reading. The backup fails if a database file is
-    damaged. The node falls back to format 1 if the feature level is below 4, if it has less than
-    128 MiB of free space, or if its file system has no hard links.
+    damaged. The node falls back to format 1 if it has less than 128 MiB of free space, or
+    if its file system has no hard links.
 
     KVORUM_NAMESPACE does not apply, and --node applies only to the namespaces that this node has. A
     namespace that is created during the backup is left out, and so is one that is dropped before it

@@ -24,8 +24,8 @@ Rules of this file:
   to ready places if more of them are due than it reads.
 - A job that a full store has refused is *parked*: 4,000 years are added to its TIME. Parked jobs
   thus have their own range, and hide no other jobs however long they wait. Workers take them only
-  if the store has space (full_store.py). Versions up to 0.8.0 take them like other delayed jobs.
-  They can also move them to ready places. There, a job is not parked, as it would hide others.
+  if the store has space (full_store.py). In the data of version 0.8.0, a ready place can have such
+  a time. Its job is not parked, because it would hide others.
 """
 
 import logging

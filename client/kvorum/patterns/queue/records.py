@@ -52,7 +52,7 @@ class JobRecord:
     errors: tuple[str, ...] = ()
     """The newest errors of earlier attempts, as many as fit into the metadata."""
     traceback: str | None = None
-    """The traceback of the last error. Older versions remove it when they write the job."""
+    """The traceback of the last error."""
     first_due: str | None = None
     """The time of the first place of this run, if the job has been moved to another time since."""
     refusals: int = 0

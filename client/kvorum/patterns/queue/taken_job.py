@@ -273,7 +273,7 @@ class TakenJob:
         atomic.check(self.record_key, exists=True)
         later = replace(self._place, area="later", time=keys.time(due), attempts=attempts)
         if job.refusals:
-            # Without `first_due`, versions up to 0.8.0 would give the parked time to the handler.
+            # `first_due` keeps the time of the run, because the place gets the parked time.
             job, later = replace(job, first_due=job.first_due or later.time), later.parked
         self._planned = later, self._now()
         write_job(atomic, self._keys, replace(job, place=later), delay=due - self._now())

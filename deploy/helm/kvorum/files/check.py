@@ -7,7 +7,7 @@ The name READY has the addresses of the ready nodes. Only without it may the mem
 A node that is not ready counts as down, because it may still be receiving its replicas.
 
 The variables NEW_* describe the change, and CURRENT_* the release before it. The latter are missing
-before the installation, and with the chart 0.4.0.
+before the installation.
 """
 
 # ruff: noqa: S603 - the arguments come from the chart
@@ -77,7 +77,7 @@ def resolves(name: str) -> set[str | int]:
 
 
 def unready_pods(pods: list[str], ready: str, peers: str) -> list[str]:
-    """Return nothing if READY does not exist, because early versions of the chart lack it."""
+    """Return the pods that READY lacks, or nothing if this name has no address."""
     addresses = resolves(ready) if peers else None
     return [pod for pod in pods if addresses and not addresses & resolves(f"{pod}.{peers}")]
 

@@ -183,7 +183,6 @@ spec:
             summary: A namespace has nearly reached its quota.
             description: "{{ $labels.kvorum_namespace }} in {{ $labels.namespace }} uses {{ $value | humanizePercentage }} of its quota."
         - alert: KvorumVerificationLags
-          # Only the leader counts, because one before version 0.7 tells no follower of a success.
           expr: |
             max by (namespace, kvorum_namespace) (
               kvorum_namespace_verification_lag_seconds > 2 * 86400 and kvorum_namespace_is_leader == 1

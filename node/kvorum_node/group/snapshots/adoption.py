@@ -50,7 +50,7 @@ def has_had_leases(engine: Engine) -> bool:
 def forget_cluster(engine: Engine) -> None:
     """Delete what a state knows about its cluster: users, namespace map, feature level and clients.
 
-    A state that has had leases keeps its level, so that older versions continue to refuse it.
+    A state that has had leases keeps its level.
     """
     space, batch = current_space(engine), Batch()
     names = [layout.META_ACCESS, layout.META_CATALOGUE]

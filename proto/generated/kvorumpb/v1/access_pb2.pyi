@@ -198,7 +198,7 @@ class AccessChange(_message.Message):
 
     @_builtins.property
     def batch(self) -> Global___AccessBatch:
-        """Makes several changes atomically. A leader before version 0.7 answers INVALID_ARGUMENT."""
+        """Makes several changes atomically."""
 
     def __init__(
         self,
@@ -347,8 +347,7 @@ class Permission(_message.Message):
     level: Global___Permission.Level.ValueType
     namespace: _builtins.str
     """The name of the namespace in which it applies, with all partitions. Empty is "default". The
-    namespace does not have to exist. Older versions ignore this field, and would grant the
-    permission in "default": set it only if GetStatusResponse.feature_level is at least 5.
+    namespace does not have to exist.
     """
     def __init__(
         self,

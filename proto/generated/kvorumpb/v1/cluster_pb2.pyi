@@ -223,9 +223,7 @@ class GetStatusResponse(_message.Message):
     max_connections: _builtins.int
     """How many connections of clients and peers the node accepts at a time. It refuses others."""
     feature_level: _builtins.int
-    """The feature level in the state of the node, and the highest one that its version supports.
-    Nodes below level 3 send neither.
-    """
+    """The feature level in the state of the node, and the highest one that its version supports."""
     supported_feature_level: _builtins.int
     last_term: _builtins.int
     """The term of the entry at last_index."""
@@ -657,7 +655,7 @@ class BackupHeader(_message.Message):
     1: the rows of the state. 2: the files of a RocksDB checkpoint.
     """
     now_ms: _builtins.int
-    """The log time at `taken_at_ms`, whereas `log_time_ms` is that of the last entry. 0 before 0.6.0."""
+    """The log time at `taken_at_ms`, whereas `log_time_ms` is that of the last entry."""
     @_builtins.property
     def namespaces(self) -> _containers.RepeatedCompositeFieldContainer[_namespace_pb2.NamespaceInfo]:
         """Only for "default": the other namespaces at this index, with their settings and group IDs."""
@@ -748,7 +746,7 @@ class Alarm(_message.Message):
     """The name of the node with the problem."""
     message: _builtins.str
     has_headroom: _builtins.bool
-    """Transactions with `use_headroom` are still accepted. Not set by versions up to 0.7.0."""
+    """Transactions with `use_headroom` are still accepted."""
     def __init__(
         self,
         *,

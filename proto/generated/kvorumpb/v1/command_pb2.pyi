@@ -1512,8 +1512,7 @@ class AddResult(_message.Message):
     """The amount that was added. It differs from the request if `saturate` stopped at a bound."""
     has_ttl: _builtins.bool
     """Confirms to a request with `ttl_ms` that the record has a TTL, or was absent. If it is false,
-    the record may have none. Nodes before 0.7.0 do not set it, and neither does the stored result
-    that answers a retry.
+    the record may have none. The stored result that answers a retry does not set it.
     """
     def __init__(
         self,

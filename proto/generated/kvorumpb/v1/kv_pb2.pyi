@@ -19,7 +19,7 @@ write that was acknowledged before the read began, whichever node it asks, unles
 request has a weaker `consistency`. Keys are ordered by their bytes.
 
 Nodes: send a unary call to any node. A node that is not the leader answers reads itself, and
-forwards writes. It also forwards reads if it lags, or if it or the leader has an older version.
+forwards writes. It also forwards reads if it lags.
 Calls on a Session stream are not forwarded, unless the client asks for it (Leadership.can_forward):
 the reply is then the error NOT_LEADER with the address of the leader.
 
@@ -235,9 +235,7 @@ class GetRequest(_message.Message):
     namespace: _builtins.str
     key: _builtins.bytes
     revision: _builtins.int
-    """Return the record as it was when this revision was written. 0 is the current state. Versions
-    up to 0.5.0 also return a record that had expired by then, until the revision that deleted it.
-    """
+    """Return the record as it was when this revision was written. 0 is the current state."""
     consistency: Global___Consistency.ValueType
     max_staleness_ms: _builtins.int
     """With STALE: how far the node may be behind the leader, in milliseconds. If it is further
@@ -277,12 +275,10 @@ class GetResponse(_message.Message):
     """The revision of the store when it was read, or the requested one."""
     log_time_ms: _builtins.int
     """The log time of the newest write that the read has seen. For an earlier revision, it is the
-    time of the next revision. Versions up to 0.5.0 always return the former.
+    time of the next revision.
     """
     now_ms: _builtins.int
-    """The log time of the read. The record expires in expire_time_ms - now_ms. Older versions set it
-    only if the record has an expiry time, or never.
-    """
+    """The log time of the read. The record expires in expire_time_ms - now_ms."""
     @_builtins.property
     def record(self) -> _command_pb2.Record:
         """Not set if the key is absent."""
@@ -412,13 +408,11 @@ class ListRequest(_message.Message):
     touched_after: _builtins.int
     """Return `touches` instead of records: the keys with the prefix whose expiry time a
     TouchOperation has changed after this position. Watches do not report these changes. Send
-    -1 first, and then the `position` of the previous response. Older versions refuse this
-    field with INVALID_ARGUMENT.
+    -1 first, and then the `position` of the previous response.
     """
     sizes: Global___KeySize.Kind.ValueType
     """Return `sizes` of this kind instead of records. It needs a prefix, which may be empty. Only
-    namespace, page_token and the consistency also apply. Versions up to 0.5.0 refuse this field
-    with INVALID_ARGUMENT.
+    namespace, page_token and the consistency also apply.
     """
     count_collection: _builtins.bool
     """Return no records. `count` is then the number of records in this page that belong to the
@@ -437,7 +431,7 @@ class ListRequest(_message.Message):
     @_builtins.property
     def after(self) -> Global___ListPosition:
         """Begin after this position, in the direction of the list. It must be within the selection.
-        Not with a page_token. Older versions refuse this field with INVALID_ARGUMENT.
+        Not with a page_token.
         """
 
     def __init__(
@@ -578,7 +572,7 @@ class ListResponse(_message.Message):
     """The log time of the read. A record expires in expire_time_ms - now_ms."""
     newest_revision: _builtins.int
     """The revision of the store when the page was read, also if the request has an earlier one. Not
-    set by older versions, and if the page was merged from several partitions.
+    set if the page was merged from several partitions.
     """
     @_builtins.property
     def records(self) -> _containers.RepeatedCompositeFieldContainer[_command_pb2.Record]: ...
@@ -794,12 +788,11 @@ class TxnRequest(_message.Message):
     namespace: _builtins.str
     consistency: Global___Consistency.ValueType
     """LINEARIZABLE or LEASE, for a transaction with only `get` and `list` operations. It has no
-    effect on other transactions. Older versions refuse this field with INVALID_ARGUMENT.
+    effect on other transactions.
     """
     use_headroom: _builtins.bool
     """The transaction finishes work or withdraws something, so a full store accepts it while it has
-    headroom. Versions up to 0.7.0 refuse this field with INVALID_ARGUMENT. Therefore, set it only
-    when you repeat a transaction after QUOTA_EXCEEDED.
+    headroom.
     """
     @_builtins.property
     def transaction(self) -> _command_pb2.Transaction: ...
@@ -829,7 +822,7 @@ class TxnResponse(_message.Message):
     RESULT_FIELD_NUMBER: _builtins.int
     NOW_MS_FIELD_NUMBER: _builtins.int
     now_ms: _builtins.int
-    """The log time of a transaction that only reads. Not set by older versions."""
+    """The log time of a transaction that only reads."""
     @_builtins.property
     def result(self) -> _command_pb2.TransactionResult:
         """Warning: if a check does not hold, the call succeeds, and only `result.succeeded` says so. If an
@@ -864,7 +857,7 @@ class SessionRequest(_message.Message):
     keep_alive: _builtins.bool
     """Asks for an empty response now and every two seconds, until the client has sent nothing for a
     minute. Send this in a message of its own before much data. gRPC pings a silent node, and on a
-    slow link the ping would time out behind the data. Older versions ignore this field.
+    slow link the ping would time out behind the data.
     """
     @_builtins.property
     def calls(self) -> _containers.RepeatedCompositeFieldContainer[Global___Call]: ...
@@ -1164,7 +1157,7 @@ class Leadership(_message.Message):
     use this node. `ID.SUFFIX` is a cluster that was restored from the cluster `ID`.
     """
     can_relay: _builtins.bool
-    """True if the answering node understands the metadata `kvorum-member`. Older versions ignore it."""
+    """Always true: the answering node understands the metadata `kvorum-member`."""
     read_from: _builtins.str
     """host:port of a follower, if the answering leader is busy with the calls of many sessions. The
     client may send its reads there for the next two seconds, and its writes if that follower
@@ -1172,9 +1165,7 @@ class Leadership(_message.Message):
     follower that forwards the calls of this session sends its own address, to renew the advice.
     """
     group: _builtins.int
-    """The group of the stream, whose term and leader these are. Older versions send 0. They ignore
-    the metadata `kvorum-namespace`, so a client must not send them calls for another group than 1.
-    """
+    """The group of the stream, whose term and leader these are."""
     can_forward: _builtins.bool
     """True if the answering node knows Call.source and the metadata `kvorum-forward: true`. On a
     session with this metadata, a follower forwards puts, deletes, registrations, and transactions

@@ -47,7 +47,7 @@ class GetNamespacesRequest(_message.Message):
     """
     linearizable: _builtins.bool
     """Only the leader of `default` answers. Otherwise, a node that lags can return a namespace that
-    was dropped. Older nodes refuse this field with INVALID_ARGUMENT.
+    was dropped.
     """
     def __init__(
         self,
@@ -740,7 +740,7 @@ class NodeReport(_message.Message):
     admit few bulk writes at a time, because this node may have to apply them.
     """
     load: _builtins.float
-    """The used part of the CPU time that the node can get, from 0 to 1. Older versions send 0."""
+    """The used part of the CPU time that the node can get, from 0 to 1."""
     retries_soon: _builtins.bool
     """Some of `waiting_moves` have failed only once, and are repeated soon."""
     @_builtins.property
@@ -756,17 +756,13 @@ class NodeReport(_message.Message):
     @_builtins.property
     def abandoned_restores(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
-    def room(self) -> Global___RoomReport:
-        """Absent in the reports of older versions."""
-
+    def room(self) -> Global___RoomReport: ...
     @_builtins.property
     def waiting_moves(self) -> _containers.RepeatedCompositeFieldContainer[Global___WaitingMoves]:
         """Only from the leader of the group 1."""
 
     @_builtins.property
-    def disk(self) -> Global___DiskReport:
-        """Absent in the reports of older versions."""
-
+    def disk(self) -> Global___DiskReport: ...
     @_builtins.property
     def unheard(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The members whose reports do not reach this node."""
@@ -849,7 +845,7 @@ class DiskReport(_message.Message):
     """A sync has not ended for several seconds, so no majority can rely on the node."""
     stall_seconds: _builtins.float
     """How long its slow syncs, including those of the log, have taken in the worst seconds of the last
-    minute. Absent until it has enough measurements, and before version 0.5.0.
+    minute. Absent until it has enough measurements.
     """
     written_bytes: _builtins.int
     """The size of the entries that it has written to its log in the last minute."""
@@ -966,7 +962,7 @@ class GroupReport(_message.Message):
     @_builtins.property
     def awaited_members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The voters that cannot store new entries now, and the learners that will become voters, unless
-        their copy fails. Absent in the reports of older versions.
+        their copy fails.
         """
 
     def __init__(

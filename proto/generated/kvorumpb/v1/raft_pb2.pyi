@@ -93,9 +93,7 @@ class PeerMessage(_message.Message):
         """Sent with heartbeats and their replies, but not with all of them if they are frequent."""
 
     @_builtins.property
-    def report(self) -> _namespace_pb2.NodeReport:
-        """From feature level 5 on."""
-
+    def report(self) -> _namespace_pb2.NodeReport: ...
     def __init__(
         self,
         *,
@@ -116,9 +114,7 @@ Global___PeerMessage: _TypeAlias = PeerMessage  # noqa: Y015
 
 @_typing.final
 class PeerStreamClosed(_message.Message):
-    """A window: makes the caller combine its Raft messages, because the recipient is behind. The name is
-    from versions up to 0.8.0, which respond only at the end of a stream.
-    """
+    """A window: makes the caller combine its Raft messages, because the recipient is behind."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -490,7 +486,7 @@ class Heartbeat(_message.Message):
     includes everything that was committed before the recipient's clock had this value.
     """
     answers_reads: _builtins.bool
-    """The leader answers a ReadIndexRequest. Older versions ignore such a request."""
+    """Always true: the leader answers a ReadIndexRequest."""
     is_quiet: _builtins.bool
     """The leader waits for nothing. The reply may therefore leave with the next heartbeats that the
     recipient sends for its own groups.
@@ -534,7 +530,7 @@ class HeartbeatReply(_message.Message):
     that they need not wait for the next heartbeat.
     """
     applied: _builtins.int
-    """The last entry that the sender has applied. Absent up to version 0.7.0."""
+    """The last entry that the sender has applied."""
     def __init__(
         self,
         *,
@@ -677,7 +673,7 @@ class SnapshotHeader(_message.Message):
     configuration: _builtins.bytes
     """The configuration at that entry: a serialized GroupConfiguration."""
     files_bytes: _builtins.int
-    """From feature level 4 on, the chunks may contain the files of a checkpoint, which have this total
+    """The chunks may contain the files of a checkpoint, which have this total
     size. 0 if they contain rows.
     """
     sender: _builtins.int
@@ -787,7 +783,7 @@ class SnapshotReading(_message.Message):
     steps: _builtins.int
     """Grows as long as the recipient makes progress."""
     share: _builtins.float
-    """An estimate from 0 to 1. Only version 0.11 sets and reads it, because it was often far off."""
+    """Not used."""
     def __init__(
         self,
         *,

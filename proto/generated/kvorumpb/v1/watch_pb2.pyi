@@ -10,7 +10,7 @@ errors.
 Every node serves watches from its own state, which can be behind that of the leader. A node
 that has lost its leader reports nothing, not even `Progress`, and does not begin a watch: the
 error is NO_LEADER. After 15 to 20 s, it ends its watches with the same error, or 5 s earlier if
-their progress interval is above 5 s. Versions up to 0.11.0 end only the latter.
+their progress interval is above 5 s.
 
 If a stream has the metadata `kvorum-redirect: true`, a follower that stays far behind or has
 damaged data ends and refuses its watches with NOT_LEADER. Begin them again on another node.
@@ -176,8 +176,7 @@ Global___EndWatch: _TypeAlias = EndWatch  # noqa: Y015
 @_typing.final
 class RequestProgress(_message.Message):
     """Asks for a `Progress` at this revision or a later one, as soon as the watch has sent all changes
-    up to there. One `Progress` can answer several requests. Older versions end the stream with
-    INVALID_ARGUMENT: see WatchBegun.
+    up to there. One `Progress` can answer several requests.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -233,7 +232,7 @@ class WatchResponse(_message.Message):
     """As in Leadership; in the first response of a stream."""
     group: _builtins.int
     member_count: _builtins.int
-    """The length of Leadership.members; in the first response of a stream. Older versions send 0."""
+    """The length of Leadership.members; in the first response of a stream."""
     @_builtins.property
     def updates(self) -> _containers.RepeatedCompositeFieldContainer[Global___WatchUpdate]: ...
     @_builtins.property
@@ -306,7 +305,7 @@ class WatchBegun(_message.Message):
     revision: _builtins.int
     """The watch reports the changes after this revision."""
     answers_progress: _builtins.bool
-    """True if the node understands RequestProgress."""
+    """Always true: the node understands RequestProgress."""
     def __init__(
         self,
         *,

@@ -23,7 +23,7 @@ Rules of this package:
   log-out. A request that has read the field earlier cannot restore it.
 - With a user field, the tokens show at most one user, under whom the index lists the session. The
   life record has the user of the current token, and names the field as "user_field". Each visit
-  corrects this record, because older versions and other programs change only the data.
+  corrects this record, because other programs change only the data.
 - The history is one of the records of the session, so each log-out deletes it. It names the current
   token, so `SessionStore.rotate` makes it invalid.
 """
