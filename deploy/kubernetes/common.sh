@@ -69,18 +69,15 @@ look() {
     current=${found#* }
 }
 
+# listing ARGUMENT...: run listings.py in a pod.
+listing() {
+    in_cluster python -c "$(cat "$(dirname "$0")/listings.py")" "$@"
+}
+
 # Print ADDRESS KIND NAME ROLE of each member, one per line. ROLE is missing if the member does not
 # answer. Fails without a leader.
 members() {
-    listing=$(in_cluster kvorum member list --json) || return 1
-    case $listing in
-    *'"leader": null'*) return 1 ;;
-    esac
-    printf '%s\n' "$listing" | awk -F'"' '
-        $2 == "name" { name = $4 }
-        $2 == "address" { address = $4 }
-        $2 == "kind" { kind = $4 }
-        $2 == "role" { print address, kind, name, $4 }'
+    listing members
 }
 
 # The output of `members` for the functions below. Each listing starts a process in a pod.
@@ -109,26 +106,7 @@ silent() {
 # transfers [MEMBER]: print a line with a progress bar for each transfer that advances, and a line
 # that begins with `!` for each obstacle.
 transfers() {
-    in_cluster kvorum status --json 2>/dev/null | awk -F'"' -v wanted="${1:-}" '
-        function number(text) { gsub(/[^0-9]/, "", text); return text + 0 }
-        function words(text) { sub(/^[^:]*: "/, "", text); sub(/",?$/, "", text); return text }
-        /^  "/ { inside = ($2 == "transfers") }
-        !inside { next }
-        $2 == "namespace" { group = $4 }
-        $2 == "member" { member = $4 }
-        wanted != "" && member != wanted { next }
-        $2 == "phase" { phase = $4 }
-        $2 == "done_bytes" { done = number($3) }
-        $2 == "total_bytes" { total = number($3) }
-        $2 == "remaining_seconds" { left = ($3 ~ /null/) ? "" : ", " number($3) " s left" }
-        $2 == "advancing" && $3 ~ /true/ {
-            bar = substr("####################", 1, total ? int(20 * done / total) : 0)
-            of = total ? sprintf(" of %.0f", total / 1048576) : ""
-            amount = (done || total) ? sprintf(", %.0f%s MiB", done / 1048576, of) : ""
-            printf "[%-20s] %s to %s: %s%s%s\n", bar, group, member, phase, amount, left
-        }
-        $2 == "reason" { reason = words($0) }
-        $2 == "remedy" { print "!" member " cannot catch up in " group ": " reason ". " words($0) }'
+    listing transfers "${1:-}" 2>/dev/null || true
 }
 
 begin_wait() {

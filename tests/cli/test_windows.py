@@ -112,10 +112,13 @@ def test_the_shell_reads_utf_8(charset: str, encoding: str) -> None:
 
 
 @pytest.mark.usefixtures("windows")
-def test_the_shell_reads_the_code_page_of_the_system() -> None:
-    """The second value would also be valid UTF-8."""
-    script = "put a Müller€\r\nget a\r\nput b Ã¼\r\nget b\r\n".encode("cp1252")
-    assert run_script(script, "cp1252") == '"Müller€""Ã¼"'
+def test_the_shell_reads_a_code_page_only_if_it_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    script = "put a Müller€\r\nget a\r\n".encode("cp1252")
+    command = ["shell", "--target", "memory:"]
+    refused = CliRunner("cp1252").invoke(app_with("shell"), command, input=script)
+    assert "PYTHONIOENCODING" in str(refused.exception) + refused.stderr
+    monkeypatch.setenv("PYTHONIOENCODING", "cp1252")
+    assert run_script(script, "cp1252") == '"Müller€"'
 
 
 def test_other_systems_trust_the_locale(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -23,13 +23,26 @@ HOUR = 3600
 PROGRAMS = {
     "date": "cat now",
     "sleep": "echo $(($(cat now) + 100)) >now",
+    # The scripts ask hundreds of times, so Python starts only once for each state of the cluster.
+    "python": f"""
+        now=$(cat now)
+        file=$3.$((now < VOTER_AT)).$((now < REPORTED_UNTIL))
+        [ -e $file ] || {sys.executable} -IS "$@" >$file
+        cat $file
+    """,
+    "kvorum": """
+        now=$(cat now)
+        case $1 in
+        member) if [ $now -lt $VOTER_AT ]; then cat learner; else cat voter; fi ;;
+        status) if [ $now -lt $REPORTED_UNTIL ]; then cat status; else echo '{}'; fi ;;
+        esac
+    """,
     "kubectl": """
         now=$(cat now)
         case $* in
+        exec*'python -c'*) shift 5; exec "$@" ;;
         *metadata.namespace*) echo 'a 1' ;;
         *--dry-run*) echo 1 ;;
-        *'member list --json'*) if [ $now -lt $VOTER_AT ]; then cat learner; else cat voter; fi ;;
-        *'status --json'*) if [ $now -lt $REPORTED_UNTIL ]; then cat status; else echo '{}'; fi ;;
         *availableReplicas* | *updatedReplicas*) echo 1 ;;
         'rollout status'*)
             [ $now != "$ERROR_AT" ] || { echo 'error: no permission' >&2; exit 1; }
@@ -63,8 +76,8 @@ def run(
     for kind in ("learner", "voter"):
         member = {"name": "n4", "address": "kvorum-0.kvorum-peers.a.svc:7100", "kind": kind}
         listing = {"leader": "n1", "members": [member | {"role": "follower"}]}
-        (folder / kind).write_text(json.dumps(listing, indent=2))
-    (folder / "status").write_text(json.dumps({"transfers": [describe(transfer)]}, indent=2))
+        (folder / kind).write_text(json.dumps(listing))
+    (folder / "status").write_text(json.dumps({"transfers": [describe(transfer)]}))
     script, argument = call.split()
     variables |= {
         "PATH": f"{folder}:{os.defpath}",
@@ -94,7 +107,6 @@ def test_a_script_waits_while_a_transfer_advances(tmp_path: Path, call: str) -> 
 def test_a_script_fails_without_progress(
     tmp_path: Path, call: str, reported_until: int, failure_at: int
 ) -> None:
-    """Old nodes never report a transfer."""
     ended = run(tmp_path, call, sending(), reported_until=reported_until)
     assert (ended.status, ended.at) == (1, failure_at)
     assert "TIMEOUT_SECONDS" in ended.err

@@ -1,10 +1,9 @@
 """Decodes text from files and pipes.
 
-Rule of this module: a byte-order mark selects the encoding and is not part of the text. PowerShell
-writes UTF-16. Spreadsheets and some editors write UTF-8 with a byte-order mark.
+`json.detect_encoding` selects UTF-8, UTF-16 or UTF-32 by the first bytes. PowerShell writes UTF-16,
+and spreadsheets write UTF-8 with a byte-order mark. The mark is not part of the text.
 """
 
-import codecs
 import json
 import re
 from collections.abc import Iterator
@@ -14,12 +13,6 @@ from typing import Final
 from kvorum import limits
 from kvorum.errors import InvalidArgument
 
-MARKS: Final = (
-    codecs.BOM_UTF8,
-    codecs.BOM_UTF16_LE,  # also matches BOM_UTF32_LE, which begins with the same bytes
-    codecs.BOM_UTF16_BE,
-    codecs.BOM_UTF32_BE,
-)
 _MARK: Final = "\ufeff"
 """Concatenated files can also contain byte-order marks in the middle."""
 _UNDECODED: Final = re.compile("[\udc80-\udcff]")
@@ -27,31 +20,20 @@ _UNDECODED: Final = re.compile("[\udc80-\udcff]")
 
 
 def decode(data: bytes) -> str:
-    """Decode UTF-8, or the encoding that a byte-order mark selects.
+    """Decode UTF-8, or the encoding that the first bytes select.
 
     Raises:
         UnicodeDecodeError: the bytes are not valid in this encoding.
     """
-    return data.decode(detect_encoding(data) if data.startswith(MARKS) else "utf-8")
-
-
-def detect_encoding(beginning: bytes) -> str:
-    """Detect the encoding of a text from its first four bytes.
-
-    The first character must be ASCII. UTF-16 and UTF-32 are also detected without a byte-order
-    mark.
-    """
-    return json.detect_encoding(beginning)
+    return data.decode(json.detect_encoding(data))
 
 
 class TextInput:
     """Reads a text file in pieces. Errors contain the line that cannot be decoded."""
 
-    def __init__(
-        self, source: BufferedReader, encoding: str | None, *, newline: str | None
-    ) -> None:
+    def __init__(self, source: BufferedReader, encoding: str, *, newline: str | None) -> None:
         """`newline` is that of `open`: "" keeps line breaks, None converts them to "\\n"."""
-        self._encoding = encoding or detect_encoding(source.peek(4)[:4])
+        self._encoding = encoding
         self._text = TextIOWrapper(source, self._encoding, "surrogateescape", newline)
         self._line = 1
         self.characters = 0

@@ -4,7 +4,7 @@
     reader.py        selects the format and reads the records
     source.py        unpacks gzip, and provides the beginning of the file
     formats.py       the shape of the records of each format, and the guess that is based on it
-    unsupported.py   recognizes files that cannot be imported, and explains how to convert them
+    unsupported.py   refuses files that could be mistaken for a table
     json_values.py   reads JSON objects from lines, arrays and indented text
     containers.py    takes the records out of JSON objects that contain several of them
     table.py         reads the header and the rows of CSV files

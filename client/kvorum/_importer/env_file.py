@@ -9,10 +9,10 @@ from typing import Final
 
 from kvorum import limits
 from kvorum._cli_base.text import TextInput
-from kvorum._importer import unsupported
 from kvorum._importer.json_values import Item
 from kvorum.errors import InvalidArgument
 
+_COMMENTS: Final = re.compile(r"(?:[\ufeff\s]|(?:#|//|; )[^\r\n]*)*+")
 _ASSIGNMENT: Final = re.compile(r"(?!sep=.\W*\n)(export[ \t]+)?[A-Za-z_][\w.-]*[ \t]*=")
 """`sep=;` is the first line of some CSV files."""
 
@@ -24,7 +24,7 @@ _OLDEST_LIBRARY: Final = (0, 19)
 
 
 def begins_with_variable(beginning: str) -> bool:
-    return bool(_ASSIGNMENT.match(unsupported.skip_comments(beginning)))
+    return bool(_ASSIGNMENT.match(_COMMENTS.sub("", beginning, count=1)))
 
 
 def read_variables(source: TextInput, notes: Counter[str]) -> Iterator[Item]:
@@ -50,7 +50,6 @@ def read_variables(source: TextInput, notes: Counter[str]) -> Iterator[Item]:
                 notes["values with ${NAME}, which was not replaced"] += 1
             yield Item(line, {"key": binding.key, "value": binding.value})
         elif binding.error or binding.key is not None:
-            unsupported.refuse_section(text)
             raise InvalidArgument(
                 f"line {line}: expected NAME=value with closed quotes, as in a .env file; if the"
                 " file is a table, give --format csv"

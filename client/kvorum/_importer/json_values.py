@@ -18,7 +18,6 @@ from typing import Any, Final, NoReturn, Protocol
 
 from kvorum import limits
 from kvorum._cli_base.text import TextInput
-from kvorum._importer import unsupported
 from kvorum.errors import InvalidArgument
 from kvorum.json_lines import json_text
 
@@ -275,7 +274,6 @@ class _Scanner:
         line = self.line + self._piece.count("\n", self._at, position)
         column = position - self._piece.rfind("\n", 0, position)
         context = f", in the value that begins on line {begins}" if begins < line else ""
-        unsupported.refuse_markdown(self._piece[position : position + _LONGEST_TOKEN])
         if position == len(self._piece) and not self._source.read(1):
             context += "; the file ends here, so it is probably incomplete"
         raise InvalidArgument(f"line {line}: not JSON: {reason} at column {column}{context}")

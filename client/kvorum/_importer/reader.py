@@ -1,5 +1,6 @@
 """Detects the format of a file, and converts its items to records."""
 
+import json
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -11,7 +12,7 @@ from typing import Any, Final
 
 from kvorum import codecs
 from kvorum._calls import operations
-from kvorum._cli_base.text import TextInput, detect_encoding
+from kvorum._cli_base.text import TextInput
 from kvorum._importer import containers, env_file, formats, rows, unsupported
 from kvorum._importer import other_stores as foreign
 from kvorum._importer.columns import Columns
@@ -171,9 +172,9 @@ class Reader:
         """Return the items of the file, and the function that converts them to records."""
         options = self._options
         first_bytes, content = open_content(self.source)
-        unsupported.refuse_binary(first_bytes)
-        encoding = options.encoding or detect_encoding(first_bytes[:4])
+        encoding = options.encoding or json.detect_encoding(first_bytes)
         beginning = first_bytes.decode(encoding, "replace").lstrip("\ufeff \t\r\n")
+        unsupported.refuse_binary(first_bytes, beginning)
         self.format = self.format or _guess_text_format(beginning, options)
         text = TextInput(content, encoding, newline="" if self.format is Format.CSV else None)
         if self.format is Format.CSV:
@@ -270,7 +271,6 @@ class Reader:
 
 def _guess_text_format(beginning: str, options: Options) -> Format | None:
     """Return CSV or ENV, or None if the text is JSON."""
-    unsupported.refuse_section(beginning)
     if beginning[:1] in ("{", "[", "") and options.skip_lines is None:
         return None
     has_table_option = options.key or options.columns or options.skip_lines is not None

@@ -66,10 +66,7 @@ def unexplained_stalls(statuses: "Collection[GetStatusResponse | None]") -> list
 
 
 def describe(transfer: "TransferStatus") -> dict[str, Any]:
-    """Return the transfer for JSON. Unknown values are None.
-
-    The scripts in deploy/kubernetes rely on the order of the fields.
-    """
+    """Return the transfer for JSON. Unknown values are None."""
     obstacle = {"cause": transfer.cause, "reason": transfer.reason, "remedy": transfer.remedy}
     return {
         "namespace": transfer.namespace,

@@ -4,7 +4,6 @@ The shell uses readline, which is part of Python on most systems. Without readli
 history and no completion.
 """
 
-import codecs
 import contextlib
 import os
 import re
@@ -12,7 +11,6 @@ import shlex
 import sys
 from collections.abc import Iterable, Iterator
 from io import StringIO, TextIOWrapper
-from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -64,8 +62,8 @@ def shell(
     instead of that of the shell.
 
     If the input is a pipe, its commands run one after the other, until one fails. On Windows, it is
-    read as UTF-8, or else in the code page of the system, and a backslash is an escape only before
-    a quote, a space or another backslash.
+    read as UTF-8, unless PYTHONIOENCODING names another encoding, and a backslash is an escape only
+    before a quote, a space or another backslash.
     """
     commands = ctx.find_root().command
     chosen = choose_target(target)
@@ -173,26 +171,19 @@ def _end_of_json(text: str, *, may_be_value: bool) -> int:
 
 
 def _piped_lines() -> Iterator[str]:
-    """On Windows, read UTF-8, and the code page from the first line that is not valid."""
-    stdin, encoding, errors = sys.stdin, sys.stdin.encoding, sys.stdin.errors or "strict"
-    is_chosen = system.IS_UNIX or bool(os.environ.get("PYTHONIOENCODING", "").partition(":")[0])
-    if is_chosen or codecs.lookup(encoding).name == "utf-8" or not isinstance(stdin, TextIOWrapper):
-        yield from _limited_lines()
-        return
-    stdin.reconfigure(encoding="latin-1")  # One character for each byte.
-    lines = (line.encode("latin-1") for line in _limited_lines())
-    for line in lines:
-        try:
-            yield line.decode()
-        except UnicodeDecodeError:
-            yield from (other.decode(encoding, errors) for other in chain([line], lines))
-
-
-def _limited_lines() -> Iterator[str]:
-    while line := sys.stdin.readline(limits.MAX_INPUT_BYTES + 1):
-        if len(line) > limits.MAX_INPUT_BYTES:
-            raise InvalidArgument(f"a line has more than {limits.MAX_INPUT_BYTES:,} characters")
-        yield line
+    is_chosen = system.IS_UNIX or os.environ.get("PYTHONIOENCODING", "").partition(":")[0]
+    if isinstance(sys.stdin, TextIOWrapper) and not is_chosen:
+        sys.stdin.reconfigure(encoding="utf-8-sig", errors="strict")
+    try:
+        while line := sys.stdin.readline(limits.MAX_INPUT_BYTES + 1):
+            if len(line) > limits.MAX_INPUT_BYTES:
+                raise InvalidArgument(f"a line has more than {limits.MAX_INPUT_BYTES:,} characters")
+            yield line
+    except UnicodeDecodeError as error:
+        raise InvalidArgument(
+            f"the input is not {error.encoding.upper()}: name its encoding in PYTHONIOENCODING,"
+            " such as cp1252 or utf-16"
+        ) from None
 
 
 def _typed_lines(prompt: str) -> Iterator[str]:

@@ -126,9 +126,7 @@ class LocalCopy:
             raise copy_of(failure)
         if failure is not None:
             used = "their defaults" if state is None else "the last copy"
-            self.warn_once(
-                "the feature flags cannot be loaded, and checks use %s: %s", used, failure
-            )
+            self._warn("the feature flags cannot be loaded, and checks use %s: %s", used, failure)
         if state is not None:
             return state
         if failure is not None:
@@ -138,7 +136,7 @@ class LocalCopy:
                 "the feature flags are not loaded yet, and a check cannot wait: create them before "
                 "`async with store`, or first call `await flags.wait_for(0)`"
             )
-        self.warn_once("the feature flags are not loaded yet, and checks use their defaults")
+        self._warn("the feature flags are not loaded yet, and checks use their defaults")
         raise Unavailable(
             "the feature flags are not loaded yet, because the store has not answered"
         )
@@ -156,7 +154,8 @@ class LocalCopy:
         flags = (item for state in states for item in state.flags.items())
         return {name: flag for name, flag in flags if isinstance(flag, Flag)}
 
-    def warn_once(self, message: str, *arguments: object) -> None:
+    def _warn(self, message: str, *arguments: object) -> None:
+        """Log each message once for each outage."""
         if message not in self._warnings:
             self._warnings.add(message)
             log.warning(message, *arguments)

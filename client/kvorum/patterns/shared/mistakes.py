@@ -1,4 +1,4 @@
-"""Warns of calls that are probably mistakes. Releases have accepted them, so none is refused."""
+"""Warns of calls that are probably mistakes, but can be correct."""
 
 import logging
 from functools import lru_cache
