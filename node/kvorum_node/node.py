@@ -160,9 +160,7 @@ class Node:
         self.replica = self._add_replica(DEFAULT_GROUP, addresses)
         """The replica of DEFAULT_GROUP. The members of this group are the nodes of the cluster."""
         self._transport.set_members(self.replica.group.members.nodes_to_connect)
-        self.namespace_map = NamespaceMapStore(
-            self.replica.group, self.replica.feature_level, self.cluster_id
-        )
+        self.namespace_map = NamespaceMapStore(self.replica.group, self.cluster_id)
         self.reports = Reports(
             self.id,
             self.driver.groups,

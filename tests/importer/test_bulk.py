@@ -13,6 +13,9 @@ import pytest
 import kvorum
 from kvorum import KV, IndexEntry
 from kvorum._importer import bulk
+from kvorum._importer.collections import Collections
+from kvorum._importer.existing import Existing
+from kvorum._importer.record_writer import Outcome, Put, RecordWriter
 from kvorum.errors import InvalidArgument, KvorumError, LimitExceeded
 from kvorum.json_lines.records import Record
 from tests.support.eventually import eventually
@@ -37,10 +40,18 @@ async def kv() -> AsyncIterator[KV]:
         yield kv
 
 
-async def write(kv: KV, records: Any) -> list[Record]:
-    acknowledged: list[Record] = []
-    await bulk.write_records(kv, records, in_flight=4, on_acknowledged=acknowledged.append)
-    return acknowledged
+async def write(
+    kv: KV, records: Any, *, in_flight: int = 4, acknowledged: list[Record] | None = None
+) -> list[Record]:
+    written = [] if acknowledged is None else acknowledged
+
+    def report(puts: list[Put]) -> None:
+        written.extend(put.record for put in puts if put.outcome is Outcome.WRITTEN)
+        bulk.raise_first_error(puts)
+
+    stores = list(map(Collections, await kv.partitions()))
+    await bulk.write_chunks(RecordWriter(stores, Existing.REPLACE), records, in_flight, report)
+    return written
 
 
 async def content(kv: KV) -> dict[str, bytes]:
@@ -67,9 +78,7 @@ async def test_a_violation_of_a_unique_index_is_explained(kv: KV) -> None:
     records.append(Record("c", b""))
     acknowledged: list[Record] = []
     with pytest.raises(InvalidArgument, match=r"'b' was not written: .* 'email' belongs to 'a'"):
-        await bulk.write_records(
-            kv, stream(records), in_flight=1, on_acknowledged=acknowledged.append
-        )
+        await write(kv, stream(records), in_flight=1, acknowledged=acknowledged)
     assert [record.key for record in acknowledged] == list(await content(kv)) == ["a", "c"]
 
 

@@ -26,17 +26,12 @@ from collections.abc import (
 from itertools import starmap
 from operator import attrgetter
 from tempfile import SpooledTemporaryFile
-from typing import IO, TYPE_CHECKING, BinaryIO, Final
+from typing import IO, BinaryIO, Final
 
-from kvorum._importer.collections import Collections
-from kvorum._importer.existing import Existing
-from kvorum._importer.record_writer import CHUNK_RECORDS, Outcome, Put, RecordWriter
+from kvorum._importer.record_writer import CHUNK_RECORDS, Put, RecordWriter
 from kvorum.errors import InvalidArgument, KvorumError, UniqueViolation
 from kvorum.json_lines.records import Record
 from kvorum.patterns.batch import CHUNK_BYTES
-
-if TYPE_CHECKING:
-    from kvorum import KV
 
 BLOCK_BYTES: Final = 64 * 1024
 READ_AHEAD_BLOCKS: Final = 4
@@ -47,25 +42,6 @@ RECORD_BYTES: Final = 300
 
 _fields_of: Final = attrgetter(*(field.name for field in dataclasses.fields(Record)))
 """Tuples are pickled several times as fast as dataclasses."""
-
-
-async def write_records(
-    kv: "KV",
-    records: AsyncIterable[Record],
-    *,
-    in_flight: int,
-    on_acknowledged: Callable[[Record], None],
-) -> None:
-    """Like `write_chunks`, for records that replace those with the same keys."""
-
-    def report(puts: list[Put]) -> None:
-        for put in puts:
-            if put.outcome is Outcome.WRITTEN:
-                on_acknowledged(put.record)
-        raise_first_error(puts)
-
-    stores = list(map(Collections, await kv.partitions()))
-    await write_chunks(RecordWriter(stores, Existing.REPLACE), records, in_flight, report)
 
 
 def raise_first_error(puts: Iterable[Put]) -> None:

@@ -88,7 +88,7 @@ def stream_metadata(group: int) -> tuple[tuple[str, str], ...]:
 
 
 def group_reference(group: int) -> str:
-    """The text that selects a group by its ID. Nodes of all versions know the default group."""
+    """The text that selects a group by its ID. It is empty for the default group."""
     return "" if group == DEFAULT_GROUP else f"@{group}"
 
 

@@ -77,7 +77,7 @@ SNAPSHOT_FAILURES = {
 }
 """The status with which the recipient of a snapshot reports each kind of failure."""
 NO_DIRECTORY = "has sent no ID of its data directory"
-"""The text with which all versions refuse a probe. It shows that the right member has answered."""
+"""The text with which a node refuses a probe. It shows that the right member has answered."""
 KNOWN_ADDRESS = "kvorum-known-address"
 """Metadata key of that refusal: the address of the caller according to the member."""
 

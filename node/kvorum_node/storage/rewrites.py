@@ -51,7 +51,7 @@ MIN_GROWTH_SHARE: Final = 0.125
 nearly full disk, each start and each small write would otherwise cause one."""
 UNKNOWN_GROWTH_BYTES: Final = 1024 * MIB
 """A node assumes that its states have grown by this size before its start. Its first rewrite then
-has room for a copy of the largest blob file of an older version."""
+has room for a copy of the largest blob file of version 0.9.0."""
 RECLAIM_SECONDS: Final = 10.0
 """The minimum pause before files are rewritten again during the same alarm."""
 RECLAIM_PAUSES: Final = 4.0

@@ -243,7 +243,8 @@ async def test_an_older_cluster_must_stop_for_its_upgrade(
         assert (refusing.term, refusing.last_index) == (before.term, before.last_index)
         assert not refusing.leader
 
-        config = NodeConfig(name="n4", data_dir=tmp_path / "n4", join=[cluster.node("n1").address])
+        join = [cluster.node("n1").address]
+        config = NodeConfig(name="n4", data_dir=tmp_path / "n4", listen="127.0.0.1:1", join=join)
         with pytest.raises(CannotJoin, match="stop all nodes and start the new version"):
             await first_identity(config)
 

@@ -14,8 +14,8 @@ from kvorum.cli.patterns.json_view import print_json
 from kvorum.patterns import Cache
 
 _YEAR_SECONDS: Final = 365 * 86_400
-"""An entry of a client up to 0.5.0 becomes valid again if it outlives its invalidation. The store
-does not know the `max_ttl` of the program, so the default is generous."""
+"""An entry that version 0.5.0 has stored becomes valid again if it outlives its invalidation. The
+store does not know the `max_ttl` of the program, so the default is generous."""
 
 app = typer.Typer(help="Invalidate the entries of a cache by their tags.", no_args_is_help=True)
 

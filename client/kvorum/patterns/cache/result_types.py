@@ -86,7 +86,7 @@ def result_type(function: Callable[..., Any], name: str, default: Codec[Any]) ->
     advice = "let the return annotation name the classes of the result and of its parts"
     try:
         returned = evaluate(annotation, inspect.unwrap(function))
-        # Earlier versions read the entries of a MessagePack cache as JSON only if they are models.
+        # In a MessagePack cache, only models are stored as JSON.
         if is_plain(default) and (
             not is_json_type(returned) if default is JSON else model_codec(returned)
         ):

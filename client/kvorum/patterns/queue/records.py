@@ -324,7 +324,7 @@ async def locate(
         reading.list(records + running, limit=limits.MAX_RANGE_RECORDS // 2, type="bytes")
     result = await reading.commit(timeout=timeout)
     replacement, unmoved, ready, places, holds = result.results
-    # Earlier versions write null to a running place.
+    # In the format of version 0.2.0, a running place has null.
     tokens = [one.value for one in places if one.key.endswith(f":{written.job}")]
     return Located(
         entry,

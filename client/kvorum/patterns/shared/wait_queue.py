@@ -225,7 +225,7 @@ class Ticket:
     def _check_permits(self, keys: Sequence[str]) -> None:
         """Raise `InvalidArgument` if the semaphore is in use with another number of permits.
 
-        The first caller whose key has a number decides. Keys of older versions have none.
+        The first caller whose key has a number decides. Stored keys can lack it.
 
         Later callers are ignored, because the record of a refused caller exists for a moment.
         """

@@ -42,7 +42,7 @@ def enable_access_control(engine: Engine) -> AccessRules:
     return rules
 
 
-def has_had_leases(engine: Engine) -> bool:
+def _has_had_leases(engine: Engine) -> bool:
     """Whether the state or its history may refer to key leases, which need feature level 6."""
     return engine.get(Family.LEASE, current_space(engine).prefix + layout.LEASE_COUNT) is not None
 
@@ -54,7 +54,7 @@ def forget_cluster(engine: Engine) -> None:
     """
     space, batch = current_space(engine), Batch()
     names = [layout.META_ACCESS, layout.META_CATALOGUE]
-    if not has_had_leases(engine):
+    if not _has_had_leases(engine):
         names.append(layout.META_FEATURE_LEVEL)
     for name in names:
         batch.delete(Family.META, layout.meta_key(space, name))

@@ -16,7 +16,7 @@ from typing import Final, TypeVar, TypeVarTuple
 from kvorum._shared.snapshot_file import CHECKSUM_BYTES, FILES, ROWS, format_of
 from kvorum.errors import InvalidArgument
 from kvorum_node.group.snapshots import check
-from kvorum_node.group.snapshots.adoption import forget_cluster, has_had_leases
+from kvorum_node.group.snapshots.adoption import forget_cluster
 from kvorum_node.group.snapshots.received_files import ReceivedFiles
 from kvorum_node.group.snapshots.revisions import skip_used_revisions
 from kvorum_node.machine import Machine, SnapshotDamaged
@@ -47,7 +47,6 @@ class IncomingState:
         """`admit` is called after each pause, with the bytes to write next. It may raise."""
         self.header = BackupHeader()
         self.trailer = BackupTrailer()
-        self.has_had_leases = False
         self._database = DatabaseId(group, 0)
         self._databases = databases
         self._files = files
@@ -77,7 +76,6 @@ class IncomingState:
         machine.forget_origin()
         skip_used_revisions(machine)
         forget_cluster(engine)
-        self.has_had_leases = has_had_leases(engine)
         await self._in_thread(engine.sync)
         if machine.rules:  # the hashes of the tokens must also leave the files
             await self._in_thread(engine.reclaim)

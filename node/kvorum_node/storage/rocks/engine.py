@@ -101,7 +101,7 @@ from kvorum_node.storage.sync_mark import SyncMark
 _FREE_STEP_BYTES: Final = 32 * MIB
 """The cutoff of the blob files follows the free space in steps of this size."""
 _LARGE_BLOB_BYTES: Final = 64 * MIB
-"""Only older versions wrote larger blob files. `reclaim` divides them even if they have no garbage,
+"""Versions up to 0.9.0 wrote larger blob files. `reclaim` divides them even without garbage,
 because the next rewrite may have no room for a copy of one."""
 _CHECKED_ROWS: Final = 256
 """The rows in one step of `count_rows`."""
