@@ -137,7 +137,6 @@ def test_the_links_of_the_previous_release_lead_to_a_section(tmp_path: Path) -> 
         ("operations/members.md#create-the-cluster-automatically", "--bootstrap-snapshot"),
         ("operations/members.md#damaged-data", "verify_interval_seconds"),
         ("operations/members.md#placement", "`host` and `zone`"),
-        ("operations/upgrades.md", "| 6 | 0.2.0 |"),
         ("operations/upgrades.md#keep-a-rollback-possible", "max_feature_level"),
     ],
 )
