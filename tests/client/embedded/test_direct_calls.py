@@ -28,7 +28,7 @@ from kvorum import (
 )
 from kvorum._transport.embedded import backend as embedded
 from kvorum.errors import ShuttingDown
-from kvorum.patterns.sync import Cache, SessionStore
+from kvorum.patterns.sync import Cache, Collection, SessionStore
 from kvorum.toolkit import DECLINED, enter_event_loop
 from kvorum_node.group import driver
 from tests.support.client.backends import backend_of, node_of
@@ -126,6 +126,15 @@ def test_hits_of_patterns_need_no_event_loop(kv: SyncKV) -> None:
         assert sessions.get(token) == session
 
 
+def test_searches_need_no_event_loop(kv: SyncKV) -> None:
+    users = Collection(kv, "user", indexes={"mail": kvorum.patterns.Unique("mail")})
+    users.put(1, {"mail": "a"})
+    users.count()  # The node finds out that no record is about to expire.
+    with blocked_loop(kv):
+        assert [users.get_by("mail", "a")] == list(users.find("mail")) != []
+        assert users.count("mail", "a") == users.count() == 1
+
+
 def test_work_that_starts_in_the_calling_thread_can_move_to_the_event_loop(kv: SyncKV) -> None:
     async def work(store: KV) -> list[str]:
         await store.put("a", 2)
@@ -199,6 +208,8 @@ def test_the_dispatcher_reports_the_errors(kv: SyncKV) -> None:
         pytest.param(lambda kv: kv.get("c"), id="get"),
         pytest.param(lambda kv: kv.exists("c"), id="list"),
         pytest.param(lambda kv: not kv.list(limit=2).complete, id="next page"),
+        pytest.param(lambda kv: kv.list(index="i", limit=1, count=True).count, id="count"),
+        pytest.param(lambda kv: Collection(kv, "c").count(), id="collection"),
         pytest.param(lambda kv: kv.atomic().get("a").get("c").commit().results[1], id="batch"),
     ],
 )
@@ -207,6 +218,7 @@ def test_expiry_is_exact(is_visible: Callable[[SyncKV], object]) -> None:
         replica = node_of(kv).replica
         kv.run(lambda _: replica._background.cancel())  # no sweeps
         kv.atomic().put("a", 1).put("b", 1).put("c", 1, ttl=100).commit()
+        kv.put("c:1", 1, ttl=100, index_entries=[kvorum.IndexEntry("i", "")])
         assert is_visible(kv)
         with blocked_loop(kv):
             replica.group.clock.observe(replica.group.clock.peek_ms() + 100_000)

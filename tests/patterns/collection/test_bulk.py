@@ -1,12 +1,13 @@
 """`put_many` and `delete_all`: errors, pages, and records that change during the call."""
 
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from typing import Any
 from unittest.mock import patch
 
 import pytest
 
-from kvorum import KV, Conflict, IndexEntry, InvalidArgument, UniqueViolation
+from kvorum import KV, Conflict, IndexEntry, InvalidArgument, OutcomeUnknown, UniqueViolation
+from kvorum.atomic import Atomic
 from kvorum.patterns import Collection, Index, Unique
 from kvorum.patterns.collection import bulk
 
@@ -39,6 +40,38 @@ async def test_the_records_before_an_error_are_written(
     with pytest.raises(error):
         await users.put_many(wrong if n == 4 else (n, {"mail": str(n)}) for n in range(9))
     assert {entry.key for entry in await users.list()} - {"5"} == set("0123")
+
+
+async def test_the_error_is_that_of_the_first_refused_record(users: Collection[Any]) -> None:
+    """The client refuses the third record, before the store has seen the second one."""
+    with pytest.raises(UniqueViolation, match="user '0' has the value 'a'") as raised:
+        await users.put_many(enumerate([{"mail": "a"}, {"mail": "a"}, {"n": "text"}]))
+    assert raised.value.__notes__ == ["the record is user '1'"]
+    assert [entry.key for entry in await users.list()] == ["0"]
+
+
+async def test_a_group_that_may_be_applied_is_not_written_again(users: Collection[Any]) -> None:
+    await users.put(9, {})
+    with (
+        patch.object(Atomic, "commit", side_effect=OutcomeUnknown("lost")) as commit,
+        pytest.raises(OutcomeUnknown) as raised,
+    ):
+        await users.put_many({0: {}, 1: {}})
+    assert (commit.call_count, raised.value.__notes__) == (1, ["the record is user '0'"])
+
+
+async def test_a_group_gets_the_entries_of_an_index_that_is_added_during_the_call(
+    memory: KV, users: Collection[Any]
+) -> None:
+    newer = Collection[Any](memory, "user", indexes={"m": Index("m")})
+
+    async def rows() -> AsyncIterator[tuple[int, Any]]:
+        for number in range(9):
+            if number == 5:
+                await newer.reindex()
+            yield number, {"m": 1}
+
+    assert await users.put_many(rows()) == await newer.count("m", 1) == 9
 
 
 async def test_only_records_are_deleted_and_each_counts_once(

@@ -3,7 +3,7 @@
 import asyncio
 from datetime import UTC, datetime
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
 import msgspec
 import pytest
@@ -21,6 +21,7 @@ from kvorum import (
 )
 from kvorum.patterns import Collection, Index, Paginator, Unique, sync
 from kvorum.patterns.collection import Catalogs, reindexing
+from kvorumpb.v1.kv_pb2 import Reply
 from tests.support.client.round_trips import counting
 
 EMAIL = {"email": Unique("email")}
@@ -133,30 +134,35 @@ async def test_writes_share_one_sample_until_a_reindex(memory: KV) -> None:
 # Races
 
 
-@pytest.mark.parametrize("is_catalog_first", [False, True])
-async def test_a_search_that_is_overtaken_by_a_change(kv: KV, is_catalog_first: bool) -> None:
-    """The index is complete when the catalog is read, but not when the page is read."""
-    reader, read = users(kv, EMAIL), kv.list
-    await (reader if is_catalog_first else users(kv)).create("ann", ANN)
-    first_is_read, is_changed = asyncio.Event(), False
+@pytest.mark.parametrize("is_dropped", [False, True])
+async def test_a_search_uses_the_catalog_at_the_revision_of_its_page(
+    kv: KV, is_dropped: bool
+) -> None:
+    reader, carry = users(kv, EMAIL), kv._backend.call
+    await (reader if is_dropped else users(kv)).create("ann", ANN)
+    changes = [users(kv, EMAIL)]
 
-    async def reorder(*arguments: Any, **options: Any) -> Any:
-        nonlocal is_changed
-        if not is_changed and ("index" in options) == is_catalog_first:
-            await first_is_read.wait()
-            is_changed = True
-            await reader.drop_index("email")
-            await users(kv, {} if is_catalog_first else EMAIL).reindex()
-        page = await read(*arguments, **options)
-        first_is_read.set()
-        return page
+    async def overtaken(*arguments: Any, **options: Any) -> Any:
+        if changes:
+            other = changes.pop()
+            await (other.drop_index("email") if is_dropped else other.reindex())
+        return await carry(*arguments, **options)
 
-    with patch.object(kv, "list", reorder):
-        if is_catalog_first:
+    with patch.object(kv._backend, "call", overtaken):
+        if is_dropped:
             with pytest.raises(IndexIncomplete):
                 await reader.find("email")
         else:
             assert await ids(reader, "email") == ["ann"]
+
+
+async def test_a_page_without_the_catalog_is_no_proof_that_it_is_absent(kv: KV) -> None:
+    """A node of 0.12.0 leaves it out if it merges the pages of newer nodes."""
+    with (
+        patch.object(kv._backend, "call", AsyncMock(return_value=Reply(list={}))),
+        pytest.raises(InvalidArgument, match="upgrade all nodes"),
+    ):
+        await users(kv, EMAIL).find("email")
 
 
 async def test_a_record_that_is_written_while_the_catalog_is_created(kv: KV) -> None:

@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
-from unittest.mock import patch
 
 import msgspec
 import pytest
@@ -318,36 +317,27 @@ async def test_keys_below_a_record_are_not_records(memory: KV, reverse: bool) ->
 
 
 async def test_cost_in_round_trips(kv: KV, users: Collection[Any], round_trips: RoundTrips) -> None:
-    """The calls of a search are all sent before the first one is answered."""
     await users.create("0", {})  # the first call also reads and creates the catalog
     assert round_trips.requests == ["get", "list", "txn", "txn"]
-    carry, sent_before_answer = kv._backend.call, list[int]()
-
-    async def call(*arguments: Any, **options: Any) -> Any:
-        reply = await carry(*arguments, **options)
-        await asyncio.sleep(0)  # a store in memory answers at once
-        sent_before_answer.append(round_trips.count)
-        return reply
-
-    for cost, calls, operation in (
-        (1, 1, lambda: users.create("1", ALICE)),
-        (1, 1, lambda: users.put("2", BOB)),
-        (1, 1, lambda: users.get("1")),
-        (1, 2, lambda: users.get_by("email", "bob@example.org")),
-        (1, 2, lambda: users.find("city", "Rome", limit=1)),
-        (1, 2, lambda: Collection(kv, "user", indexes=INDEXES).find("city", "Rome")),
-        (1, 2, lambda: users.find("city", start="2030-01")),
-        (1, 1, lambda: users.list(limit=2)),
-        (1, 2, lambda: users.count("city", "Rome")),
-        (2, 2, lambda: users.update("1", {"age": 42})),
-        (1, 1, lambda: users.delete("1")),
-        (1, 1, lambda: Catalogs(kv).put("other:1", b"1")),
+    for calls, operation in (
+        (1, lambda: users.create("1", ALICE)),
+        (1, lambda: users.put("2", BOB)),
+        (1, lambda: users.get("1")),
+        (1, lambda: users.get_by("email", "bob@example.org")),
+        (1, lambda: users.find("city", "Rome", limit=1)),
+        (1, lambda: Collection(kv, "user", indexes=INDEXES).find("city", "Rome")),
+        (1, lambda: users.find("city", start="2030-01")),
+        (1, lambda: users.list(limit=2)),
+        (1, lambda: users.count("city", "Rome")),
+        (1, users.count),
+        (2, lambda: users.update("1", {"age": 42})),
+        (1, lambda: users.delete("1")),
+        (1, lambda: Catalogs(kv).put("other:1", b"1")),
+        (3, lambda: users.put_many({number: {} for number in range(300)})),
     ):
         round_trips.reset()
-        sent_before_answer.clear()
-        with patch.object(kv._backend, "call", call):
-            await operation()
-        assert (len(set(sent_before_answer)), round_trips.count) == (cost, calls)
+        await operation()
+        assert round_trips.count == calls
 
 
 @pytest.mark.parametrize("indexes", [{"city": Index("city")}, {}], ids=["same", "none"])

@@ -283,7 +283,7 @@ async def test_an_older_index_needs_no_step_until_it_has_none(memory: KV, is_lar
         await chores.count("i", prefix=(8,))
     with counting(memory) as trips:
         assert await ids(chores, prefix=(7,)) == "02468"
-    assert trips.requests == ["list"] * 4  # the page, the catalog, and two parts of the witness
+    assert trips.requests == ["list"] * 3  # the page, and two parts of the witness
 
     async def search(_: object) -> None:
         assert await ids(chores, prefix=(7,)) == "02468"
@@ -424,7 +424,7 @@ async def test_a_model_without_none_needs_no_look_at_the_records(
         assert await ids(program, prefix=(7,)) == "12"
         with counting(memory) as trips:
             await program.find("i", prefix=(7,))
-        assert trips.requests == ["list", "list"]  # the page and the catalog
+        assert trips.requests == ["list"]
     await script.put(3, {"user": 7})
     with pytest.raises(IndexIncomplete, match="reindex"):
         await script.find("i", prefix=(7,))

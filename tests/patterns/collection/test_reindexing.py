@@ -12,7 +12,8 @@ import kvorum
 from kvorum import KV, Conflict, DeadlineExceeded, DecodeError, IndexEntry, IndexIncomplete
 from kvorum.patterns import Collection, Difference, Index, Reindexed, Unique, UniqueConflict
 from kvorum.patterns.collection import reindexing as module
-from tests.support.client.round_trips import RoundTrips
+from kvorum.patterns.collection.records import Records
+from tests.support.client.round_trips import RoundTrips, counting
 from tests.support.eventually import eventually
 
 OLD = {"email": Unique("email")}
@@ -111,14 +112,7 @@ async def test_records_from_before_the_collection_need_a_reindex(kv: KV) -> None
 
 async def test_reindex_works_if_counting_takes_too_long(kv: KV) -> None:
     await fill(old(kv), 3)
-    read = kv.list
-
-    async def slow(*arguments: Any, keys_only: bool = False, **rest: Any) -> Any:
-        if keys_only:
-            raise DeadlineExceeded("too many to be counted in time")
-        return await read(*arguments, **rest)
-
-    with patch.object(kv, "list", slow):
+    with patch.object(Records, "count", side_effect=DeadlineExceeded("too many")):
         assert await new(kv).reindex() == Reindexed(seen=3, total=None, changed=3, conflicts=())
 
 
@@ -397,19 +391,32 @@ async def test_writers_can_continue_during_a_run(kv: KV) -> None:
     assert sum(city.startswith("w") for city in cities.values()) == 32
 
 
-async def test_a_write_during_reindexing_is_not_reverted(kv: KV) -> None:
-    await fill(old(kv), 1)
-    users, compute = new(kv), module._index_entries
-    changes = [{"city": "newer"}]
+@pytest.mark.parametrize("count", [1, 3], ids=["alone", "in a group"])
+@pytest.mark.parametrize("is_deleted", [False, True])
+async def test_a_write_during_reindexing_is_not_reverted(
+    memory: KV, count: int, is_deleted: bool
+) -> None:
+    await fill(writer := old(memory), count)
+    compute, late_ids = module.Reindexing._compute, ["0000"]
 
     async def late(*arguments: Any) -> Any:
-        if changes:
-            await old(kv).update("0000", changes.pop())
+        if late_ids:
+            one = late_ids.pop()
+            await (writer.delete(one) if is_deleted else writer.update(one, {"city": "newer"}))
         return await compute(*arguments)
 
-    with patch.object(module, "_index_entries", late):
-        await users.reindex()
-    assert [entry.value["city"] for entry in await users.find("city")] == ["newer"]
+    with patch.object(module.Reindexing, "_compute", late):
+        await new(memory).reindex()
+    cities = [entry.value["city"] for entry in await new(memory).find("city")]
+    assert cities == ["c1", "c2"][: count - 1] + ["newer"] * (not is_deleted)
+
+
+async def test_a_page_is_written_in_one_transaction(memory: KV) -> None:
+    await old(memory).put_many((number, user(number)) for number in range(300))
+    with counting(memory) as trips:
+        assert (await new(memory).reindex()).changed == 300
+    assert trips.requests.count("txn") == 5  # the beginning, two pages, the progress, the end
+    assert await differences(new(memory)) == []
 
 
 async def test_an_invalid_record_ends_the_run_and_is_named(kv: KV) -> None:

@@ -1,19 +1,20 @@
 """Writes and deletes many records.
 
-Rule of this file: each record has its own write, with the guarantees of a single call. A group of
-writes runs concurrently, and all of them have ended before an error is raised.
+Rule of this file: each record is written with the guarantees and the errors of a single call. If
+the store refuses the transaction of a group, its records get their own writes. These run
+concurrently, and all of them have ended before an error is raised.
 """
 
 import asyncio
 import math
-from collections.abc import AsyncIterable, Awaitable, Callable, Iterable
+from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable, Iterable
 from typing import Any, Final, TypeVar, cast
 
 from kvorum import limits
 from kvorum.entry import Page
 from kvorum.errors import Conflict
 from kvorum.patterns.collection.rules import Value
-from kvorum.toolkit import Deadline, enter_event_loop
+from kvorum.toolkit import NO_ANSWER, Deadline, enter_event_loop
 
 T = TypeVar("T")
 
@@ -21,22 +22,37 @@ GROUP_RECORDS: Final = 128
 _GROUP_BYTES: Final = limits.MIB
 
 
-async def put_each(values: AsyncIterable[Value], put: Callable[[Value], Awaitable[None]]) -> int:
-    """Return the number of values. If their source fails, the earlier values are still written."""
-    source, group, size, count = aiter(values), dict[str, Value](), 0, 0
-    while True:
+async def in_groups(values: AsyncIterable[Value]) -> AsyncGenerator[list[Value]]:
+    """A group has each key once. If the source fails, the earlier values are still yielded."""
+    group, size = dict[str, Value](), 0
+    try:
+        async for value in values:
+            if value.key in group or len(group) == GROUP_RECORDS or size >= _GROUP_BYTES:
+                yield list(group.values())
+                group, size = {}, 0
+            group[value.key] = value
+            size += len(value.data)
+    except Exception:
+        yield list(group.values())
+        raise
+    yield list(group.values())
+
+
+async def write_group(
+    group: list[T],
+    together: Callable[[list[T]], Awaitable[object]],
+    alone: Callable[[T], Awaitable[object]],
+) -> None:
+    """Write a group in one transaction, or else raise the error of its first refused record."""
+    if len(group) > 1:
         try:
-            value = await anext(source)
+            await together(group)
         except Exception as error:
-            await _all(map(put, group.values()))
-            if isinstance(error, StopAsyncIteration):
-                return count
-            raise
-        if value.key in group or len(group) == GROUP_RECORDS or size >= _GROUP_BYTES:
-            await _all(map(put, group.values()))
-            group, size = {}, 0
-        group[value.key] = value
-        size, count = size + len(value.data), count + 1
+            if isinstance(error, NO_ANSWER) or getattr(error, "maybe_applied", False):
+                raise
+        else:
+            return
+    await run_all(map(alone, group))
 
 
 async def delete_each(
@@ -60,7 +76,7 @@ async def delete_each(
     while True:
         page = await read(cursor)
         found = {(entry.key, entry.revision) for entry in page}  # A list gives several entries.
-        count += sum(await _all(delete_unchanged(*one) for one in found))
+        count += sum(await run_all(delete_unchanged(*one) for one in found))
         cursor = page.cursor
         if page.complete:
             if not conflicts:
@@ -68,7 +84,7 @@ async def delete_each(
             await attempts.back_off(conflicts.pop())
 
 
-async def _all(calls: Iterable[Awaitable[T]]) -> list[T]:
+async def run_all(calls: Iterable[Awaitable[T]]) -> list[T]:
     await enter_event_loop()
     results = await asyncio.gather(*calls, return_exceptions=True)
     for result in results:

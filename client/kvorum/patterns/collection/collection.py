@@ -8,7 +8,7 @@ import builtins
 from array import array
 from collections import defaultdict
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Mapping
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from copy import deepcopy
 from dataclasses import replace
 from functools import partial
@@ -17,6 +17,7 @@ from typing import Any, Final, Generic, Literal, TypeVar, overload
 
 from kvorum._toolkit import paging, too_long, with_precondition
 from kvorum._toolkit.guarded_puts import Indexed, needed_by_commit, put_guarded, refuse_plain_puts
+from kvorum._toolkit.rows import scan_rows
 from kvorum._toolkit.transactions import refuse_in_transaction
 from kvorum.atomic import Atomic
 from kvorum.codecs import JSON, Typed, codec_of, decode_value, encode_value
@@ -30,7 +31,7 @@ from kvorum.patterns.collection import bulk
 from kvorum.patterns.collection.catalog import Catalog, nested_paths
 from kvorum.patterns.collection.indexes import Index, Schema
 from kvorum.patterns.collection.names import OWNERS, require_existing
-from kvorum.patterns.collection.query import search
+from kvorum.patterns.collection.query import Searches
 from kvorum.patterns.collection.redefinition import naming_record
 from kvorum.patterns.collection.reindexing import (
     Difference,
@@ -141,7 +142,7 @@ class Collection(Generic[T]):
         self._type = self._kv.value_type if type is None else type
         self._catalog = Catalog(self._kv, self._schema, self._type)
         self._records = self._catalog.records
-        self._search = partial(search, self._catalog, fitting=set())
+        self._search = Searches(self._catalog).search
 
     def key(self, id: Id) -> str:
         """The key of a record in the store, for `KV.touch`, watches and transactions."""
@@ -266,8 +267,9 @@ class Collection(Generic[T]):
     ) -> int:
         """Write a mapping from ids to values, or any number of pairs. Return their number.
 
-        This is not atomic as a whole. Each record is written as by `put`, up to 128 of them
-        concurrently. If an id occurs twice, the later value stays. `timeout` applies to each write.
+        This is not atomic as a whole. Each record is written as by `put`, but up to 128 of them
+        share a revision. If an id occurs twice, the later value stays. `timeout` applies to each
+        write.
 
         The first error, such as `UniqueViolation`, ends the call, and describes only its own
         record. All records before that one are written, and some later ones may be written too.
@@ -289,8 +291,25 @@ class Collection(Generic[T]):
                 deadline = Deadline.of(self._kv, timeout)
                 await self._write(value, None, None, deadline, ttl=ttl, keep_ttl=False)
 
+        async def put_all(group: builtins.list[Value]) -> None:
+            atomic, deadline, revisions = self._kv.atomic(), Deadline.of(self._kv, timeout), set()
+            for value in group:
+                version, computed = await self._catalog.prepare(value, deadline)
+                entries = self._schema.entries_of(computed)
+                atomic.put(value.key, value.data, ttl=ttl, index_entries=entries, type="bytes")
+                revisions.add(version.revision)
+            for revision in revisions:
+                self._check_catalog(atomic, revision)
+            with naming_record(self._schema, group[0].key):
+                await atomic.commit(timeout=timeout)
+
         refuse_in_transaction(self._kv)
-        return await bulk.put_each(prepared(source, encode, lambda one: len(one.data)), put)
+        count, values = 0, prepared(source, encode, lambda one: len(one.data))
+        async with aclosing(bulk.in_groups(values)) as groups:
+            async for group in groups:
+                await bulk.write_group(group, put_all, put)
+                count += len(group)
+        return count
 
     async def update(
         self,
@@ -379,8 +398,9 @@ class Collection(Generic[T]):
             deadline = Deadline.of(self._kv, timeout)
             if index is None:
                 return await self._records.page(size, cursor, deadline.left, keys_only=True)
-            options = {"limit": size, "cursor": cursor, "keys_only": True, "type": JSON}
-            return await self._search(index, bounds, deadline, options, checks_all=True)
+            options = {"limit": size, "cursor": cursor, "keys_only": True}
+            rows = await self._search(index, bounds, deadline, options, checks_all=True)
+            return rows.page(JSON)
 
         async def read_checked(cursor: str | None) -> Page[Any]:
             """Without a type, any entry of a range can show that a bound does not fit."""
@@ -486,17 +506,11 @@ class Collection(Generic[T]):
         bounds = _bounds(index, value, start, end, prefix)
         refuse_in_transaction(self._kv)
         limit, cursor, must_be_complete = paging(limit, cursor)
-        options = {
-            "limit": limit,
-            "distinct": True,
-            "cursor": cursor,
-            "reverse": reverse,
-            "type": codec_of(self._type),
-        }
-        page = await self._search(index, bounds, Deadline.of(self._kv, timeout), options)
-        if must_be_complete and not page.complete:
+        options = {"limit": limit, "distinct": True, "cursor": cursor, "reverse": reverse}
+        rows = await self._search(index, bounds, Deadline.of(self._kv, timeout), options)
+        if must_be_complete and not rows.complete:
             raise too_long(_SCAN)
-        return replace(page, entries=tuple(map(self._schema.entry, page)))
+        return rows.page(codec_of(self._type), self._schema)
 
     async def scan(
         self,
@@ -516,8 +530,14 @@ class Collection(Generic[T]):
         """
         bounds = _bounds(index, value, start, end, prefix)
         if index is None:
-            async for stored in self._records.scan(page_size, reverse=reverse):
-                yield self._decode(stored)
+            schema, codec = self._schema, codec_of(self._type)
+            pages = scan_rows(
+                self._kv, None, prefix=schema.prefix, limit=page_size, reverse=reverse
+            )
+            async with aclosing(pages):
+                async for rows in pages:
+                    for entry in rows.records(codec, schema, schema.is_record):
+                        yield entry
             return
         # Hashes in arrays need 8 bytes for each record, and a set of the keys would need over 100.
         seen = defaultdict[int, "array[int]"](partial(array, "q"))
@@ -542,18 +562,17 @@ class Collection(Generic[T]):
         prefix: Bound | None = None,
         timeout: float | None = None,
     ) -> int:
-        """Count all records, or all records that `find` would return. No values are transferred.
+        """Count all records, or all records that `find` would return. No keys are transferred.
 
-        With an index, this needs one round trip, but the store reads each of the records. Without
-        one, the client reads the keys, and `timeout` applies to each page of up to 10,000.
+        With an index, this needs one round trip. Without one, it needs a round trip for each 10,000
+        keys, and `timeout` applies to each of them.
         """
         bounds = _bounds(index, value, start, end, prefix)
         if index is None:
             return await self._records.count(timeout)
         refuse_in_transaction(self._kv)
         options = {"limit": 1, "keys_only": True, "count": True, "distinct": True}
-        page = await self._search(index, bounds, Deadline.of(self._kv, timeout), options)
-        return page.count or 0
+        return (await self._search(index, bounds, Deadline.of(self._kv, timeout), options)).count
 
     async def reindex(
         self,
@@ -578,7 +597,7 @@ class Collection(Generic[T]):
         the records, which this object may write, and call `reindex` again. Other indexes become
         complete.
 
-        This reads all values, and needs one round trip for each record whose entries differ.
+        This reads all values, and needs writes the records whose entries differ, page by page.
         `progress` is awaited after each page. `timeout` applies to each call. Raises `Conflict` if
         another run has begun in the meantime. If a value has another type, or if the function of an
         index fails, the error is raised and names the record, and the new indexes are removed.
@@ -649,9 +668,7 @@ class Collection(Generic[T]):
             atomic = self._kv.atomic()
             if has_condition := revision is not None or exists is not None:
                 atomic.check(value.key, revision=revision, exists=exists)
-            atomic.check(self._catalog.key, revision=version.revision)
-            if not version.revision and (obstacle := self._catalog.obstacle):
-                atomic.check(obstacle, exists=True)
+            self._check_catalog(atomic, version.revision)
             atomic.put(
                 value.key,
                 value.data,
@@ -669,6 +686,11 @@ class Collection(Generic[T]):
                 if has_condition and error.check == 0:
                     raise
                 self._catalog.forget(version)
+
+    def _check_catalog(self, atomic: Atomic, revision: int) -> None:
+        atomic.check(self._catalog.key, revision=revision)
+        if not revision and (obstacle := self._catalog.obstacle):
+            atomic.check(obstacle, exists=True)
 
     def _decode(self, entry: Entry[Any]) -> Entry[T]:
         value = decode_value(entry.value, codec_of(self._type), entry.key)

@@ -1,7 +1,6 @@
 """Reads the records of a collection by their keys, and leaves out other keys with its prefix.
 
-The store cannot tell `user:1` from `user:1:profile`, so the client reads both (`Schema.is_record`).
-The caller decodes the values, because the other keys can have values of any type.
+A list has both `user:1` and `user:1:profile`, whose value can have any type (`Schema.is_record`).
 """
 
 from collections.abc import AsyncIterator, Callable
@@ -9,6 +8,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from kvorum import limits
+from kvorum._toolkit.rows import scan_rows
 from kvorum.entry import Entry, Page
 from kvorum.kv import KV
 from kvorum.patterns.collection.indexes import Schema
@@ -51,33 +51,17 @@ class Records:
         """As many records as a call can afford to look at, at one revision."""
         return await self.page(limits.DEFAULT_PAGE_RECORDS, None, deadline.left, snapshot=True)
 
-    def scan(self, size: int, *, reverse: bool = False) -> AsyncIterator[Entry[bytes]]:
-        entries = self._kv.scan(self._schema.prefix, page_size=size, reverse=reverse, type="bytes")
+    def scan(self, size: int) -> AsyncIterator[Entry[bytes]]:
+        entries = self._kv.scan(self._schema.prefix, page_size=size, type="bytes")
         return (entry async for entry in entries if self._schema.is_record(entry))
 
     async def count(self, timeout: float | None) -> int:
         """The number of records at one revision. `timeout` applies to each page of keys."""
-        pages = self._pages_of_keys(limits.MAX_PAGE_RECORDS, lambda: timeout)
-        return sum([sum(map(self._schema.is_record, page)) async for page in pages])
+        options = {"limit": limits.MAX_PAGE_RECORDS, "snapshot": True, "count_collection": True}
+        pages = scan_rows(self._kv, timeout, prefix=self._schema.prefix, **options)
+        return sum([rows.count async for rows in pages])
 
     async def first(self, deadline: Deadline) -> tuple[str | None, int]:
         """Return the key of the first record, if there is one, and the revision of this read."""
-        async for page in self._pages_of_keys(limits.DEFAULT_PAGE_RECORDS, deadline.left):
-            for entry in filter(self._schema.is_record, page):
-                return entry.key, page.revision
-        return None, page.revision
-
-    async def _pages_of_keys(self, size: int, left: Callable[[], Any]) -> AsyncIterator[Page[None]]:
-        cursor, is_complete = None, False
-        while not is_complete:
-            page = await self._kv.list(
-                self._schema.prefix,
-                limit=size,
-                cursor=cursor,
-                keys_only=True,
-                snapshot=True,
-                timeout=left(),
-            )
-            yield page
-            size = min(size * _GROWTH, limits.MAX_PAGE_RECORDS)
-            cursor, is_complete = page.cursor, page.complete
+        page = await self.page(1, None, deadline.left, keys_only=True, snapshot=True)
+        return (page.entries[0].key if page.entries else None), page.revision

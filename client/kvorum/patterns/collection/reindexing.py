@@ -1,7 +1,7 @@
 """Updates the index entries of all records in a collection, while other clients use it.
 
 A run first makes its indexes binding, so that each later write has their entries. It then reads the
-records page by page. If the index entries of a record differ, a transaction writes the record again
+records page by page. If the index entries of a record differ, the transaction of the page writes it
 with the same value, metadata and expiry time, on condition that it has not changed. Therefore no
 write is lost, and a run can be repeated at any time. At the end, the indexes become complete.
 A value changes only if an index reads a field that the model generates (factories.py).
@@ -28,7 +28,7 @@ from typing import Any, Final
 from kvorum import keys
 from kvorum.atomic import Atomic
 from kvorum.codecs import Codec
-from kvorum.entry import Entry, IndexEntry
+from kvorum.entry import Entry, IndexEntry, Page
 from kvorum.errors import (
     Compacted,
     Conflict,
@@ -41,7 +41,7 @@ from kvorum.errors import (
     UniqueViolation,
 )
 from kvorum.limits import DEFAULT_TIMEOUT_SECONDS
-from kvorum.patterns.collection.bulk import _all
+from kvorum.patterns.collection.bulk import run_all, write_group
 from kvorum.patterns.collection.catalog import Catalog
 from kvorum.patterns.collection.definitions import Definition
 from kvorum.patterns.collection.factories import with_generated_fields
@@ -52,8 +52,7 @@ from kvorum.patterns.collection.versions import WITNESS, Version
 from kvorum.toolkit import Deadline, check_timeout, enter_event_loop
 
 PAGE_RECORDS: Final = 256
-"""How many records are checked, and written concurrently if necessary, before progress is
-stored."""
+"""How many records are checked, and written if necessary, before progress is stored."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,7 +162,7 @@ class Reindexing:
             # The oldest records begin, so that few index entries have to be moved again.
             by_age = sorted(page, key=lambda entry: entry.created_revision)
             try:
-                await _all(self._repair(entry.key, entry) for entry in by_age)
+                await write_group(by_age, self._repair_all, lambda one: self._repair(one.key, one))
             except Exception as error:
                 # Another run can continue after an outage, but would stop at the same record.
                 if isinstance(error, _OF_RECORDS) or not isinstance(error, KvorumError):
@@ -260,9 +259,36 @@ class Reindexing:
         cursor, is_complete = None, False
         read = partial(self._kv.list, self._conflicts, limit=PAGE_RECORDS, type="json")
         while not is_complete:
-            page = await read(cursor=cursor, timeout=self._timeout)
-            await _all(self._repair(conflict.value, None) for conflict in page)
+            page: Page[Any] = await read(cursor=cursor, timeout=self._timeout)
+            await run_all(self._repair(conflict.value, None) for conflict in page)
             cursor, is_complete = page.cursor, page.complete
+
+    async def _repair_all(self, page: list[Entry[bytes]]) -> None:
+        """Write all records that differ. `_examine_conflicts` deletes their stored conflicts."""
+        atomic, changed, revisions = self._kv.atomic(), 0, set[int]()
+        deadline = Deadline.of(self._kv, self._timeout)
+        for entry in page:
+            version, data, computed = await self._compute(entry, deadline)
+            entries = self._schema.entries_of(computed, entry.index_entries)
+            if _differs(entry, data, entries):
+                _put_with(atomic, entry, data, entries)
+                revisions.add(version.revision)
+                changed += 1
+        for revision in revisions:
+            atomic.check(self._catalog.key, revision=revision)
+        if changed:
+            await atomic.commit(timeout=self._timeout)
+            self._changed += changed
+
+    async def _compute(
+        self, entry: Entry[bytes], deadline: Deadline
+    ) -> tuple[Version, bytes, list[IndexedValue]]:
+        """The value and the entries that a record needs. Those that cannot be computed are kept."""
+        data = with_generated_fields(self._schema, entry, self._codec)
+        value, kept = Value(entry.key, data, self._codec), entry.index_entries
+        version, computed = await self._catalog.prepare(value, deadline, kept, trusted=None)
+        self._require_own(version)
+        return version, data, computed
 
     async def _repair(self, key: str, listed: Entry[bytes] | None) -> None:
         """Retry until the record has all index entries, except those that older records have.
@@ -274,21 +300,16 @@ class Reindexing:
         entry = listed or await self._get(key)
         while entry is not None and self._schema.is_record(entry):
             with naming_record(self._schema, key):
-                filled = replace(
-                    entry, value=with_generated_fields(self._schema, entry, self._codec)
-                )
-            version, computed = await _index_entries(
-                self._catalog, filled, self._codec, self._timeout
-            )
-            self._require_own(version)
+                deadline = Deadline.of(self._kv, self._timeout)
+                version, data, computed = await self._compute(entry, deadline)
             wanted = self._schema.entries_of(computed, entry.index_entries)
             entries = [one for one in wanted if one not in taken]
-            differs = set(entries) != set(entry.index_entries) or filled != entry
+            differs = _differs(entry, data, entries)
             if not differs and entries == wanted and listed is not None:
                 return
             atomic = self._kv.atomic().check(self._catalog.key, revision=version.revision)
             if differs:
-                _put_with(atomic, filled, entries)
+                _put_with(atomic, entry, data, entries)
             self._store_conflict(atomic, key, exists=entries != wanted)
             await self._take_from(atomic, {one: younger[one] for one in entries if one in younger})
             try:
@@ -326,7 +347,8 @@ class Reindexing:
         """Remove unique entries from the records that have them."""
         for key in set(owners.values()):
             if (rival := await self._get(key)) is not None:
-                _put_with(atomic, rival, [one for one in rival.index_entries if one not in owners])
+                kept = [one for one in rival.index_entries if one not in owners]
+                _put_with(atomic, rival, rival.value, kept)
                 self._store_conflict(atomic, key, exists=True)
 
     def _store_conflict(self, atomic: Atomic, key: str, *, exists: bool) -> Atomic:
@@ -347,25 +369,16 @@ class Reindexing:
         return Reindexed(self._seen, self._total, self._changed, tuple(conflicts))
 
 
-def _put_with(atomic: Atomic, stored: Entry[bytes], entries: list[IndexEntry]) -> None:
+def _differs(stored: Entry[bytes], data: bytes, entries: list[IndexEntry]) -> bool:
+    old = stored.index_entries
+    return len(entries) != len(old) or set(entries) != set(old) or data != stored.value
+
+
+def _put_with(atomic: Atomic, stored: Entry[bytes], data: bytes, entries: list[IndexEntry]) -> None:
     """Write a record with other index entries, unless it was written in the meantime."""
-    atomic.check(stored.key, revision=stored.revision).put(
-        stored.key,
-        stored.value,
-        keep_ttl=True,
-        metadata=stored.metadata,
-        index_entries=entries,
-        type="bytes",
-    )
-
-
-async def _index_entries(
-    catalog: Catalog, entry: Entry[bytes], codec: Codec[Any], timeout: float | None
-) -> tuple[Version, list[IndexedValue]]:
-    """The index entries of a stored record. It keeps those that this program cannot compute."""
-    value, deadline = Value(entry.key, entry.value, codec), Deadline.of(catalog.kv, timeout)
-    with naming_record(catalog.schema, entry.key):
-        return await catalog.prepare(value, deadline, entry.index_entries, trusted=None)
+    key, metadata = stored.key, stored.metadata or None
+    atomic.check(key, revision=stored.revision)
+    atomic.put(key, data, keep_ttl=True, metadata=metadata, index_entries=entries, type="bytes")
 
 
 async def differences(known: Catalog, codec: Codec[Any]) -> AsyncIterator[Difference]:
@@ -377,7 +390,9 @@ async def differences(known: Catalog, codec: Codec[Any]) -> AsyncIterator[Differ
     except PermissionDenied:
         catalog.adopt(None)
     async for entry in catalog.records.scan(PAGE_RECORDS):
-        _, computed = await _index_entries(catalog, entry, codec, None)
+        value, deadline = Value(entry.key, entry.value, codec), Deadline.of(kv, None)
+        with naming_record(schema, entry.key):
+            _, computed = await catalog.prepare(value, deadline, entry.index_entries, trusted=None)
         wanted = schema.entries_of(computed, entry.index_entries)
         wanted, stored = (
             [one for one in entries if not one.index.endswith(WITNESS)]

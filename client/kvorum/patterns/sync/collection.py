@@ -191,8 +191,9 @@ class Collection(Generic[T]):
     ) -> int:
         """Write a mapping from ids to values, or any number of pairs. Return their number.
 
-        This is not atomic as a whole. Each record is written as by `put`, up to 128 of them
-        concurrently. If an id occurs twice, the later value stays. `timeout` applies to each write.
+        This is not atomic as a whole. Each record is written as by `put`, but up to 128 of them
+        share a revision. If an id occurs twice, the later value stays. `timeout` applies to each
+        write.
 
         The first error, such as `UniqueViolation`, ends the call, and describes only its own
         record. All records before that one are written, and some later ones may be written too.
@@ -397,10 +398,10 @@ class Collection(Generic[T]):
         prefix: Bound | None = None,
         timeout: float | None = None,
     ) -> int:
-        """Count all records, or all records that `find` would return. No values are transferred.
+        """Count all records, or all records that `find` would return. No keys are transferred.
 
-        With an index, this needs one round trip, but the store reads each of the records. Without
-        one, the client reads the keys, and `timeout` applies to each page of up to 10,000.
+        With an index, this needs one round trip. Without one, it needs a round trip for each 10,000
+        keys, and `timeout` applies to each of them.
         """
         return self._kv.run(
             lambda _: self._inner.count(
@@ -432,7 +433,7 @@ class Collection(Generic[T]):
         the records, which this object may write, and call `reindex` again. Other indexes become
         complete.
 
-        This reads all values, and needs one round trip for each record whose entries differ.
+        This reads all values, and needs writes the records whose entries differ, page by page.
         `progress` is called after each page. `timeout` applies to each call. Raises `Conflict` if
         another run has begun in the meantime. If a value has another type, or if the function of an
         index fails, the error is raised and names the record, and the new indexes are removed.
