@@ -27,6 +27,10 @@ export type OptionsOf<Declared extends { fields: Fields }> = Values<Declared["fi
 /** The last arguments of a call: its options, or what `map` and `forEach` add to an element. */
 export type Rest<T> = [options?: T] | [index: number, all: readonly unknown[]];
 
+/** For a call with further positional arguments: leaves out what `map` and `forEach` add. */
+export const withoutIndex = <T extends unknown[]>(rest: T) =>
+  ((rest[1] as any)?.forEach ? [] : rest) as T;
+
 export const required = <T>(check: Check<T>) =>
   Object.assign((value: T) => check(value), { presence: "required" as const });
 
@@ -190,16 +194,6 @@ export function pairsOf(items: Items): [string, unknown][] {
   const pairs = [...items];
   if (pairs.every((pair) => Array.isArray(pair) && pair.length === 2)) return [...new Map(pairs)];
   throw new TypeError("each of the items must be a pair [key, value]");
-}
-
-/** Returns the ID as text, which is empty for an unknown user. As in Python, 42 is "42". */
-export function userIdOf(user: unknown): string {
-  if (!user) return user === 0 || user === 0n ? "0" : "";
-  // An ID of a database driver has its own text. All other objects would be the same user.
-  const hasText = typeof user.toString === "function" && user.toString !== {}.toString;
-  if (hasText) return `${user}`;
-  warn("the user is an object, and counts as unknown: call evaluate(flag, userId, attributes)");
-  return "";
 }
 
 /** Throws for an option that is not `known`, because ignoring it would change the result. */

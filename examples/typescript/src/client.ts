@@ -56,9 +56,11 @@ import { Limits } from "./limits.js";
 import { Namespace } from "./namespace.js";
 import { complete, type Options } from "./options.js";
 import { keyOfPrefix, keyOfRange, partitionOf, partitionOfAll } from "./partitions.js";
+import { REPEATED } from "./session.js";
 import { sleep } from "./timers.js";
 import { traced } from "./tracing.js";
 import { DEFAULT_ATTEMPTS, Transaction, untilCommitted } from "./transaction.js";
+import { Watch, type WatchOptions } from "./watch.js";
 
 /** Forbids fields that the message lacks. TypeScript itself does this only in object literals. */
 type Known<T, Message> = T extends Buffer | string | number | bigint | boolean | undefined
@@ -80,7 +82,12 @@ export const CONDITION = options({
 const PUT = options({ ...EXPIRY.fields, ...GET.fields, ...CONDITION.fields });
 const SCAN = options({ prefix: defined(text), reverse: boolean, ...CALL.fields });
 const LIST = options({ ...SCAN.fields, ...PAGING.fields });
-const TXN = options({ useHeadroom: boolean, ...CALL.fields });
+const TXN = options({
+  useHeadroom: boolean,
+  /** Whether the caller repeats the transaction after RESULT_FORGOTTEN. It is then cheaper. */
+  repeats: boolean,
+  ...CALL.fields,
+});
 const TRANSACTION = options({
   /** How often the body may run. The default is 32. */
   attempts: positive,
@@ -309,6 +316,11 @@ export class Kvorum {
     return this.put(key, value, options);
   }
 
+  /** Returns the changes of a key or a prefix, for `for await`. */
+  watch<T = unknown>(options: WatchOptions): Watch<T> {
+    return new Watch(this, this.connection.feeds, options);
+  }
+
   /** Begins checks and writes that take effect together, with `commit`. */
   atomic(): Atomic {
     return new Atomic(this);
@@ -340,10 +352,11 @@ export class Kvorum {
     fields: T & Known<T, Message>,
     given?: OptionsOf<typeof TXN>,
   ): Promise<TransactionResult> {
-    const { useHeadroom = false, ...limits } = TXN(given);
+    const { useHeadroom = false, repeats, ...limits } = TXN(given);
     const transaction: DeepPartial<Message> = fields;
     const request = TxnRequest.create({ transaction });
     checkMessage(transaction, request.transaction, "the transaction");
+    if (repeats) REPEATED.add(request.transaction!);
     const steps = [...(transaction.operations ?? []), ...(transaction.otherwise ?? [])];
     for (const step of steps) {
       const { add, touch, rateLimit, deleteRange } = step;

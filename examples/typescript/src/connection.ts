@@ -8,6 +8,7 @@ import type { Outcome, Route } from "./channel.js";
 import { CircuitBreaker } from "./circuit-breaker.js";
 import { Dialer } from "./dialer.js";
 import { clientError, isFromNode, KvorumError, serviceError } from "./errors.js";
+import { Feeds } from "./feeds.js";
 import type { TxnRequest } from "./generated/kvorumpb/v1/kv.js";
 import { Nodes } from "./nodes.js";
 import type { ConnectionOptions } from "./options.js";
@@ -60,6 +61,7 @@ export class Connection {
   readonly timeoutMs: number;
   /** True after a call with a longer timeout. A call that waits behind such ones needs a timer. */
   hasLongCalls = false;
+  readonly feeds: Feeds;
   private readonly ending = new AbortController();
   private readonly nodes: Nodes;
   private readonly partitions = new Map<string, Nodes>();
@@ -79,6 +81,7 @@ export class Connection {
     const patienceMs = Math.max(this.timeoutMs * PATIENCE_SHARE, MIN_PATIENCE_MS);
     const ms = 2 * patienceMs < ATTEMPT_MS ? patienceMs : undefined;
     this.nodes = new Nodes(options.addresses, this.dialer, options.namespace || "default", ms);
+    this.feeds = new Feeds(this.nodes);
     setMaxListeners(0, this.ending.signal);
   }
 

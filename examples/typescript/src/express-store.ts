@@ -1,20 +1,33 @@
 // A store for express-session, with the keys of an Expiring. A session lasts as long as its cookie.
-import { positive } from "./arguments.js";
+//
+// express-session saves whole sessions. To keep a slow request from undoing a logout, the store
+// remembers what each request has loaded, and saves only if the record is still the same. Otherwise
+// it merges the changes (session-merge.ts).
+//
+// With `userField`, a login also has the records of a SessionStore, without data or a token. The
+// metadata of its own record then names the user, and the login ends when those are deleted.
+import { checkClient, type OptionsOf, options, positive, text, wrongType } from "./arguments.js";
 import type { Kvorum } from "./client.js";
-import { KvorumError } from "./connection.js";
-import { below, checkName } from "./encoding.js";
-import { checkArguments } from "./signatures.js";
+import { below, checkName, sha256, toJson, utf8 } from "./encoding.js";
+import { hasReason } from "./errors.js";
+import { entriesOf } from "./patterns/sessions.js";
+import { type Cookie, fieldAt, merge, type Session } from "./session-merge.js";
 
-type Cookie = { originalMaxAge?: number | false | null; expires?: Date | string | false | null };
-type Session = { cookie: Cookie; passport?: { user?: unknown } };
 type Callback = (error: unknown, session?: Session) => void;
+/** A session as a request has seen it. `user` is empty if it has no records in the SessionStore. */
+type Seen = { id: string; value: Buffer; revision: bigint; user: string };
 
-export type ExpressStoreOptions = {
+const STORE = options({
   /** The beginning of the keys is `expiring:NAME:`. The default is "sessions". */
-  name?: string;
+  name: checkName,
   /** How long an unused session lasts if its cookie has no `maxAge`. The default is one day. */
-  ttlMs?: number;
-};
+  ttlMs: positive,
+  /** The field with the user's ID, such as "passport.user". It lets `destroyAll` end the logins. */
+  userField: text,
+  /** The name of the SessionStore that lists and ends the logins. The default is "session". */
+  sessionStore: checkName,
+});
+export type ExpressStoreOptions = OptionsOf<typeof STORE>;
 
 /**
  * Returns a store for the option `store` of express-session. `library` is the default export of
@@ -23,13 +36,19 @@ export type ExpressStoreOptions = {
 export function expressStore<Store extends object>(
   library: { Store: abstract new () => Store },
   kv: Kvorum,
-  options: ExpressStoreOptions = {},
+  given?: ExpressStoreOptions,
 ): Store {
-  [, , options = {}] = checkArguments("expressStore", arguments);
+  if (!library?.Store)
+    throw wrongType("express-session first, as in expressStore(session, kv)", library);
   const Base = library.Store as new () => Store;
-  const { name = "sessions", ttlMs = 86_400_000 } = options;
-  const sessions = new Sessions(kv, `expiring:${checkName(name)}:`, positive(ttlMs));
+  const sessions = new Sessions(checkClient(kv), STORE(given));
   return Object.assign(new Base(), {
+    createSession(request: unknown, stored: Session): Session {
+      const seen = sessions.seen.get(stored);
+      const session = Base.prototype.createSession.call(this, request, stored);
+      if (seen) sessions.seen.set(session, seen);
+      return session;
+    },
     get: (id: string, done: Callback) => answer(sessions.get(id), done),
     set: (id: string, session: Session, done?: Callback) => answer(sessions.set(id, session), done),
     touch: (id: string, { cookie }: Session, done?: Callback) =>
@@ -39,27 +58,48 @@ export function expressStore<Store extends object>(
 }
 
 class Sessions {
+  readonly seen = new WeakMap<Session, Seen>();
+  private readonly options: Required<ExpressStoreOptions>;
+
   constructor(
     private readonly kv: Kvorum,
-    private readonly prefix: string,
-    private readonly defaultTtlMs: bigint,
-  ) {}
+    given: ExpressStoreOptions,
+  ) {
+    const {
+      name = "sessions",
+      ttlMs = 86_400_000,
+      userField = "",
+      sessionStore = "session",
+    } = given;
+    this.options = { name, ttlMs, userField, sessionStore };
+    if (userField) for (const one of [name, sessionStore]) kv.checkPattern(one);
+  }
 
   async get(id: string): Promise<Session | undefined> {
-    const record = await this.kv.get(below(this.prefix, id));
-    if (!record) return undefined;
-    const session = decode(record.value);
+    const found = await this.read(id);
+    if (!found) return undefined;
+    const session = decode(found.value);
     // `touch` only moves the expiry of the record, so the time in the stored cookie is outdated.
-    if (session.cookie?.expires && record.expireTimeMs) {
-      session.cookie.expires = new Date(Number(record.expireTimeMs)).toISOString();
+    if (session.cookie?.expires && found.expireTimeMs) {
+      session.cookie.expires = new Date(Number(found.expireTimeMs)).toISOString();
     }
+    this.seen.set(session, found);
     return session;
   }
 
   async set(id: string, session: Session): Promise<void> {
-    const [key, value] = [below(this.prefix, id), encode(session)];
+    const [value, known] = [encode(session), this.seen.get(session)];
+    const [own, seen] = [decode(value), known?.id === id ? known : undefined];
     try {
-      await this.kv.txn({ operations: [{ put: { key, value, ttlMs: this.ttl(session.cookie) } }] });
+      const written = await this.write(id, own, seen);
+      // The session object of a request has an `id`, and can be saved again.
+      if (written && (seen || session.id === id)) this.seen.set(session, written);
+      for (let found; !written && (found = await this.read(id)); ) {
+        const merged = merge(decode(seen!.value), own, decode(found.value), this.options.userField);
+        if (!(await this.write(id, merged.session, found))) continue;
+        if (merged.isComplete) this.seen.set(session, { ...seen!, value });
+        return;
+      }
     } catch (error) {
       // A full store still accepts a deletion, so that users can log out.
       if (!isFull(error) || !isLogout(session)) throw error;
@@ -69,16 +109,14 @@ class Sessions {
 
   /** Restarts the time of a session. It never restores a session, and never changes its fields. */
   async touch(id: string, cookie: Cookie): Promise<void> {
-    const [key, ttlMs] = [below(this.prefix, id), this.ttl(cookie)];
+    const ttlMs = this.ttl(cookie);
+    const touches = this.keysOf(id).map((key) => ({ touch: { key, ttlMs } }));
     try {
-      for (;;) {
-        const record = await this.touchAndGet(key, ttlMs);
-        const stored = record && decode(record.value);
-        if (!stored || this.ttl(stored.cookie) === ttlMs) return;
+      for (let found; (found = await this.read(id, touches)); ) {
+        const stored = decode(found.value);
         // express-session does not call `set` if a view has changed only `cookie.maxAge`.
-        const put = { key, value: encode({ ...stored, cookie }), ttlMs };
-        const checks = [{ key, revision: record.revision }];
-        if ((await this.kv.txn({ checks, operations: [{ put }] })).succeeded) return;
+        if (this.ttl(stored.cookie) === ttlMs && this.userOf(stored) === found.user) return;
+        if (await this.write(id, { ...stored, cookie }, found)) return;
       }
     } catch (error) {
       if (!isFull(error)) throw error; // A full store must not fail the pages that only read.
@@ -86,18 +124,69 @@ class Sessions {
   }
 
   async destroy(id: string): Promise<void> {
-    await this.kv.delete(below(this.prefix, id).toString());
+    await this.kv.txn({ operations: this.keysOf(id).map((key) => ({ delete: { key } })) });
   }
 
-  private async touchAndGet(key: Buffer, ttlMs: bigint) {
-    const touch = { touch: { key, ttlMs } };
-    // With partitions, there is no stream, so a second call would be a second RPC.
-    if (this.kv.isPartitioned) {
-      return (await this.kv.txn({ operations: [touch, { get: { key } }] })).results[1].get!.record;
-    }
-    // A write that returns a record could not use the stream. The order of the two calls does not
-    // matter, because the put of the cookie checks the revision.
-    return (await Promise.all([this.kv.txn({ operations: [touch] }), this.kv.get(key)]))[1];
+  /** Returns the key of the session. With `userField`, its life and data records follow. */
+  private keysOf(id: string): Buffer[] {
+    const { name, userField, sessionStore } = this.options;
+    const key = below(`expiring:${name}:`, id);
+    if (!userField) return [key];
+    const parts = [`life:${sha256(id).toString("hex")}`, "data"];
+    return [key, ...parts.map((part) => utf8(`${sessionStore}:${publicId(id)}:${part}`))];
+  }
+
+  /** Returns undefined if the session has ended. The `touches` can precede or follow the read. */
+  private async read(id: string, touches: { touch: { key: Buffer; ttlMs: bigint } }[] = []) {
+    const keys = this.keysOf(id).slice(0, 2);
+    const get = async (first: typeof touches) => {
+      if (keys.length === 1 && !first.length) return [await this.kv.get(keys[0])];
+      const operations = [...first, ...keys.map((key) => ({ get: { key } }))];
+      const { results } = await this.kv.txn({ operations });
+      return results.slice(first.length).map(({ get }) => get!.record);
+    };
+    // A write that returns a record could not use the stream. With partitions, neither call does.
+    const [[record, life]] = await Promise.all(
+      this.kv.isPartitioned || !touches.length
+        ? [get(touches)]
+        : [get([]), this.kv.txn({ operations: touches }).then(() => [])],
+    );
+    const user = this.options.userField && record?.metadata.toString();
+    return record && (life || !user) ? { ...record, id, user: user ?? "" } : undefined;
+  }
+
+  /** Returns undefined if the session has changed or ended since it was `seen`. */
+  private async write(id: string, session: Session, seen?: Seen): Promise<Seen | undefined> {
+    const [key, life, data] = this.keysOf(id);
+    const [value, user, ttlMs] = [encode(session), this.userOf(session), this.ttl(session.cookie)];
+    const login = () => {
+      if (user === (seen?.user ?? ""))
+        return user ? [life, data].map((key) => ({ touch: { key, ttlMs } })) : [];
+      if (!user) return [life, data].map((key) => ({ delete: { key } }));
+      const indexEntries = entriesOf(this.options.sessionStore, publicId(id), user);
+      return [
+        {
+          put: { key: life, value: toJson({ user, idle_ms: Number(ttlMs) }), ttlMs, indexEntries },
+        },
+        { put: { key: data, value: toJson({}), ttlMs } },
+      ];
+    };
+    const { succeeded, revision } = await this.kv.txn({
+      checks: [
+        ...(seen ? [{ key, revision: seen.revision }] : []),
+        ...(seen?.user ? [{ key: life, exists: true }] : []),
+      ],
+      operations: [{ put: { key, value, ttlMs, metadata: utf8(user) } }, ...login()],
+    });
+    return succeeded ? { id, value, revision, user } : undefined;
+  }
+
+  private userOf(session: Session): string {
+    const { userField } = this.options;
+    const user = userField ? fieldAt(session, userField) : null;
+    if (typeof user === "string" || Number.isSafeInteger(user)) return `${user}`;
+    if (user == null || user === false) return "";
+    throw wrongType(`text or an integer in the userField "${userField}" of the session`, user);
   }
 
   /**
@@ -106,9 +195,12 @@ class Sessions {
    */
   private ttl(cookie: Cookie | undefined): bigint {
     const age = cookie?.originalMaxAge;
-    return typeof age === "number" ? positive(Math.max(1, Math.ceil(age))) : this.defaultTtlMs;
+    return positive(typeof age === "number" ? Math.max(1, Math.ceil(age)) : this.options.ttlMs);
   }
 }
+
+/** The ID in the SessionStore, which is no secret. */
+const publicId = (id: string) => sha256(id).toString("base64url").slice(0, 16);
 
 /** Applications expect plain JSON, as with other stores. `toJson` would refuse a Date. */
 function encode(session: Session): Buffer {
@@ -120,7 +212,7 @@ function decode(value: Buffer): Session {
 }
 
 function isFull(error: unknown): boolean {
-  return error instanceof KvorumError && error.reason === "QUOTA_EXCEEDED";
+  return hasReason(error, "QUOTA_EXCEEDED");
 }
 
 /** To log out, passport saves the session without its user, and then an empty session. */
@@ -137,5 +229,5 @@ function answer(result: Promise<Session | void>, done: Callback = warnOfError): 
 }
 
 function warnOfError(error: unknown): void {
-  if (error) process.emitWarning(`a session was not changed: ${error}`, "KvorumWarning");
+  if (error) process.emitWarning(`a session was not changed: ${error}`);
 }

@@ -14,7 +14,10 @@ export class Identity {
   }
 
   /** Only an address that the program has given can show which cluster it means. */
-  accepts({ clusterId, directories }: Leadership, isGiven: boolean): boolean {
+  accepts(
+    { clusterId, directories }: Pick<Leadership, "clusterId" | "directories">,
+    isGiven: boolean,
+  ): boolean {
     const isSame = clusterId === this.id;
     const isRestored = clusterId.includes(".") && originOf(clusterId) === originOf(this.id);
     if (!isSame && !(isGiven && (isRestored || !this.isKnown))) return false;

@@ -12,11 +12,23 @@ export { Cache } from "./patterns/cache.js";
 export { Collection, type Index, type IndexRange, type IndexValue } from "./patterns/collection.js";
 export { Counter } from "./patterns/counter.js";
 export { Expiring } from "./patterns/expiring.js";
-export { deleteFlag, evaluate, type Flag, readFlag, setFlag } from "./patterns/flags.js";
+export { FeatureFlags } from "./patterns/feature-flags.js";
+export {
+  type Context,
+  deleteFlag,
+  evaluate,
+  type Flag,
+  readFlag,
+  setFlag,
+} from "./patterns/flags.js";
 export type { FieldIndex } from "./patterns/index-definitions.js";
 export type { IndexType } from "./patterns/index-types.js";
 export { range } from "./patterns/index-values.js";
+export { type Held, Lock, type LockOptions } from "./patterns/lock.js";
 export { page } from "./patterns/pagination.js";
+export { type JobOptions, Queue } from "./patterns/queue.js";
 export { RateLimiter } from "./patterns/rate-limiter.js";
 export { SessionStore } from "./patterns/sessions.js";
 export type { Transaction } from "./transaction.js";
+export { rateLimitStore } from "./rate-limit-store.js";
+export type { KeyChange, Revision, Watch, WatchOptions } from "./watch.js";

@@ -57,6 +57,11 @@ export class Nodes implements ChannelOwner {
     return new Nodes(this.addresses, this.dialer, group, this.patienceMs, this.identity);
   }
 
+  /** The addresses for watches: the given ones, and that of the calls, which may be the last one alive. */
+  get entrances(): string[] {
+    return [...new Set([...this.given, this.current].map(({ address }) => address))];
+  }
+
   /** A session has the token with which it was opened, so a new token needs new sessions. */
   useToken(token: string): void {
     if (token !== this.token) for (const channel of this.channels) channel.endSession();

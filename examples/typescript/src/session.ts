@@ -34,11 +34,14 @@ const FIELDS = new Map<string, Field>([
   [KVService.registerClient.path, ["registerClient", 8]],
 ]);
 
+/** The transactions whose callers repeat them if their results are forgotten. */
+export const REPEATED = new WeakSet<object>();
+
 /** Returns the field for a call, or undefined if the call needs an RPC of its own. */
 export function fieldOf(path: string, request: unknown, bytes: number): Field | undefined {
   if (bytes > MAX_CALL_BYTES) return undefined;
   const { origin, transaction } = request as Partial<TxnRequest>;
-  if (origin && transaction) {
+  if (origin && transaction && !REPEATED.has(transaction)) {
     // A proxy can end a stream at any time, and the retry of a write gets only a small result.
     const steps = [...transaction.operations, ...transaction.otherwise];
     const returnsRecords = steps.some(

@@ -31,27 +31,8 @@ kv.get("a", "text").then((text) => text?.length);
 kv.get<number>("a", { type: "json" }).then((number) => number?.toFixed());
 [key].map(kv.get.bind(kv));
 
-// A call returns all fields, but the mock of a program may have only the first three.
 declare const limiter: RateLimiter;
-declare function mock(result: Awaited<ReturnType<RateLimiter["check"]>>): void;
-limiter.check("a").then(({ resetAtMs }) => resetAtMs?.toFixed());
+limiter.check("a").then(({ resetAtMs }) => new Date(resetAtMs));
 limiter.check("a").then((json): Record<string, number | boolean> => json);
-mock({ allowed: true, remaining: 0, retryAfterMs: 0 });
-limiter.check = async () => ({ allowed: true, remaining: 0, retryAfterMs: 0 });
-declare const Limiter: typeof RateLimiter;
-export class Unlimited extends Limiter {
-  override async check() {
-    return { allowed: true, remaining: 0, retryAfterMs: 0 };
-  }
-}
-export async function resetOf(): Promise<number> {
-  const { allowed, limit, resetAtMs } = await limiter.check("a");
-  // @ts-expect-error: the result still has a type
-  (await limiter.check("a")).unknown;
-  return (allowed ? limit : resetAtMs) ?? 0;
-}
-export async function withFallback(isExempt: boolean): Promise<boolean> {
-  let decision = await limiter.check("a");
-  if (isExempt) decision = { allowed: true, remaining: 0, retryAfterMs: 0 };
-  return decision.allowed;
-}
+// @ts-expect-error: the result has a type
+limiter.check("a").then((decision) => decision.unknown);

@@ -8,7 +8,7 @@ import { setImmediate } from "node:timers/promises";
 import { promisify } from "node:util";
 import express from "express";
 import session from "express-session";
-import { Expiring, expressStore, Kvorum } from "kvorum";
+import { Expiring, expressStore, Kvorum, SessionStore } from "kvorum";
 
 const HOUR = 3_600_000;
 const kv = await Kvorum.connect();
@@ -113,6 +113,53 @@ test("sessions are shared with workers that store them in an Expiring", async ()
   assert.equal((await get("old")).user, "ann");
   await set("new", { cookie: cookieOf(HOUR), user: "bob" });
   assert.equal((await expiring.get("new")).user, "bob");
+});
+
+const logins = new SessionStore(kv, { ttlMs: HOUR });
+const stores = { plain: store, userField: expressStore(session, kv, { userField: "passport.user" }) };
+const LOGIN = { passport: { user: "olga" }, token: "a" };
+const assign = (fields) => (data) => void Object.assign(data, structuredClone(fields));
+// What another request does, what the slow one does after that, and the resulting session.
+const OVERLAPS = {
+  "destroy": [(data) => call(data, "destroy"), assign({ a: 1 }), {}],
+  "regenerate": [(data) => call(data, "regenerate"), assign({ a: 1 }), {}],
+  "removal": [(data) => void delete data.passport, assign({ token: "b" }), { token: "a" }],
+  "inner removal": [assign({ passport: {} }), assign({ a: 1 }), { ...LOGIN, passport: {} }],
+  "two removals": [assign({ token: null }), assign({ passport: {} }), { passport: {}, token: null }],
+  "additions": [assign({ a: 1 }), assign({ b: 2 }), { ...LOGIN, a: 1, b: 2 }],
+  "one field": [assign({ token: "b" }), assign({ token: "c" }), { ...LOGIN, token: "c" }],
+};
+
+for (const [kind, store] of Object.entries(stores)) {
+  for (const [name, [other, slow, expected]] of Object.entries(OVERLAPS)) {
+    test(`${kind}: a slow request that saves twice, beside ${name}`, async (context) => {
+      const visit = await browserOf(context, { store, resave: true });
+      const id = await visit(assign(LOGIN));
+      await visit(async (data) => {
+        await visit(other);
+        slow(data);
+        await call(data, "save");
+      });
+      const { cookie, ...fields } = (await promisify(store.get)(id)) ?? {};
+      assert.deepEqual(fields, expected);
+      const isListed = kind === "userField" && !!expected.passport?.user;
+      assert.equal(await logins.destroyAll("olga"), isListed ? 1 : 0);
+    });
+  }
+}
+
+test("destroyAll ends a login from before userField, and one with a slow request", async (context) => {
+  const { userField: store } = stores;
+  await set("earlier", { cookie: cookieOf(HOUR), ...LOGIN });
+  await promisify(store.touch)("earlier", { cookie: cookieOf(HOUR) });
+  const visit = await browserOf(context, { store, resave: false });
+  await visit(assign(LOGIN));
+  await visit(async (data) => {
+    assert.equal(await logins.destroyAll("olga"), 2);
+    data.a = 1;
+  });
+  await visit((data) => assert.equal(data.passport, undefined));
+  assert.equal(await promisify(store.get)("earlier"), undefined);
 });
 
 const VIEWS = {

@@ -1,4 +1,4 @@
-// Runs the stores of the README with the real libraries. test_express.py writes their files.
+// Runs the stores for other libraries. test_express.py writes the file of the one in the manual.
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { after, test } from "node:test";
@@ -7,9 +7,8 @@ import express from "express";
 import { rateLimit } from "express-rate-limit";
 import Keyv5 from "keyv";
 import Keyv6 from "keyv6";
-import { Kvorum } from "kvorum";
+import { Kvorum, rateLimitStore } from "kvorum";
 import { keyvStore } from "./keyv-store.mjs";
-import { rateLimitStore } from "./rate-limit-store.mjs";
 
 const HOUR = 3_600_000;
 const kv = await Kvorum.connect();
@@ -20,7 +19,7 @@ async function worker(context) {
   const limit = (name, options) =>
     rateLimit({ windowMs: HOUR, store: rateLimitStore(kv, name), ...options });
   const strict = limit("strict", { limit: 3, keyGenerator: (request) => request.path });
-  const wide = limit("wide", { limit: 100, standardHeaders: "draft-8", legacyHeaders: false });
+  const wide = limit("wide", { limit: 20_000, standardHeaders: "draft-8", legacyHeaders: false });
   const app = express().use(wide, strict, (_, response) => response.end());
   const server = app.listen(0, "127.0.0.1");
   await once(server, "listening");
@@ -44,8 +43,27 @@ test("express-rate-limit counts the requests of all workers", async (context) =>
   await strict.resetKey("/ann");
   const burst = await Promise.all(Array.from({ length: 20 }, (_, i) => [first, second][i % 2]("/ann")));
   assert.equal(burst.filter(({ ok }) => ok).length, 3);
-  assert.match((await first("/bob")).headers.get("ratelimit"), /r=75;/);
+  assert.match((await first("/bob")).headers.get("ratelimit"), /r=19975;/);
   assert.deepEqual(complaints.calls, []);
+});
+
+test("express-rate-limit takes back requests, and accepts numbers as keys", async (context) => {
+  const store = rateLimitStore(kv, "login");
+  const { mock } = context.mock.method(store, "decrement");
+  const options = { limit: () => 2, skipSuccessfulRequests: true, keyGenerator: () => 7 };
+  const app = express().use(rateLimit({ windowMs: HOUR, store, ...options }));
+  const server = app.get("/right", (_, response) => response.end()).listen(0, "127.0.0.1");
+  await once(server, "listening");
+  context.after(() => server.close());
+  const seen = [];
+  for (const path of ["right", "wrong", "right", "right", "wrong", "right"]) {
+    const url = `http://127.0.0.1:${server.address().port}/${path}`;
+    seen.push((await fetch(url, { headers: { connection: "close" } })).status);
+    await Promise.all(mock.calls.map(({ result }) => result));
+  }
+  assert.deepEqual(seen, [200, 404, 200, 200, 404, 429]);
+  await store.decrement("absent");
+  assert.equal((await store.increment("absent")).totalHits, 1);
 });
 
 for (const [name, Keyv] of Object.entries({ five: Keyv5, six: Keyv6 })) {

@@ -35,7 +35,7 @@ async def test_json_cannot_forge_a_range(example: Path, node: SecuredNode) -> No
         assert "plain object as a range" in warning
 
 
-async def test_flags_warn_of_mistakes(example: Path, node: SecuredNode) -> None:
+async def test_flags_accept_each_kind_of_id(example: Path, node: SecuredNode) -> None:
     async with both(example, node) as (kv, ts), FeatureFlags(kv) as ours:
         for rule in ("percentage: 0", "users: ['a']", "where: {a: [1]}", "enabled: undefined"):
             await ts(f"setFlag(kv, 'a', {{enabled: true, {rule}}})")
@@ -45,20 +45,8 @@ async def test_flags_warn_of_mistakes(example: Path, node: SecuredNode) -> None:
         for user in ("n", "BigInt(n)", "{toString: () => `${n}`}"):
             decide = f"[...Array(30).keys()].map((n) => evaluate(flag, {user}).enabled)"
             assert await ts(decide) == expected
-        assert await ts(WARNINGS) == []
-
-        for call, message in {
-            "setFlag(kv, 'a', {enabled: true})": "off for all users",
-            "setFlag(kv, 'b', true)": "off for all users",
-            "setFlag(kv, 'c', {variants: {a: 1}})": "off for all users",
-            "evaluate(flag, {userId: 'ann'})": "counts as unknown",
-        }.items():
-            await ts(call)
-            [warning] = await ts(WARNINGS)
-            assert message in warning
-        for percentage in (99.9, 100):
-            decide = f"evaluate({{...flag, percentage: {percentage}}}, {{userId: 'ann'}}).enabled"
-            assert await ts(decide) == (percentage == 100)
+        with pytest.raises(Thrown, match="the ID of the user"):
+            await ts("evaluate(flag, {userId: 'ann'})")
 
 
 async def test_a_batch_changes_the_keys_that_it_names(example: Path, node: SecuredNode) -> None:

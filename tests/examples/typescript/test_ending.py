@@ -95,3 +95,34 @@ async def test_close_works_as_a_listener(example: Path, node: SecuredNode) -> No
         await ts(f"Promise.all([kv.put('a', 1), ...{wrong}.map((given) => kv.close(given))])")
         assert await kv.get_value("a") == 1
         assert any("timeoutMs" in warning for warning in await ts("warnings"))
+
+
+async def test_close_ends_watches_locks_and_flags(example: Path, node: SecuredNode) -> None:
+    with silent_port(accepts=False) as lost, silent_port(accepts=True) as frozen:
+        program = """
+            const { FeatureFlags, Lock } = await import("./dist/index.js");
+            const kv = Kvorum.open(), { nodes } = kv.connection;
+            nodes.current = nodes.given[0];
+            await FeatureFlags.open(kv);
+            const held = await new Lock(kv, "a").acquire();
+            const waiting = [new Lock(kv, "a").acquire()];
+            for (const turn of [0, 1, 2]) {
+                kv.connection.feeds.turn = turn;
+                const beginning = kv.watch({ key: "a", since: 1n }).begin();
+                if (turn) waiting.push(beginning);
+                else await beginning; // Nobody reads this watch.
+                await kv.get("a");
+            }
+            waiting.push(kv.watch({ key: "a" })[Symbol.asyncIterator]().next());
+            const ends = waiting.map((one) => one.then(() => "CLOSED", (error) => error.reason));
+            await kv.close();
+            console.log(...new Set(await Promise.all(ends)), held.signal.aborted);
+        """
+        printed = await run(
+            example,
+            program,
+            KVORUM_TARGET=f"{node.address},{lost},{frozen}",
+            KVORUM_TLS_CA=str(node.certificates.tls().ca),
+            KVORUM_TOKEN=node.tokens["administrator"],
+        )
+    assert printed == "CLOSED true\n"

@@ -406,7 +406,7 @@ async def test_the_sessions_of_a_user(example: Path, node: SecuredNode) -> None:
         ended, *alive = await ours.of_user(TEXT, limit=100)
         await kv.delete(f"{{session}}:{ended.id}:end")
         call = partial(ts, user=TEXT)
-        first = await call(f"{SESSIONS}.ofUser(user)")
+        first = await call(f"{SESSIONS}.ofUser(user, '')")
         assert first["sessions"] == [{"id": s.id, "user": TEXT, "data": s.data} for s in alive]
         last = await call(f"{SESSIONS}.ofUser(user, cursor)", cursor=first["cursor"])
         assert (len(last["sessions"]), last["cursor"]) == (2, "")

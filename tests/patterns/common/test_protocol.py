@@ -34,6 +34,7 @@ from kvorum.patterns import (
 )
 from kvorumpb.v1.command_pb2 import Transaction, TransactionResult
 from kvorumpb.v1.kv_pb2 import TxnRequest
+from tests.support.client.job_vectors import check_job
 from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.node.served import config_at, serving
 from tests.support.sources import ROOT
@@ -112,6 +113,16 @@ async def test_decisions_of_flags(memory: KV) -> None:
             got = flags.explain(vector["flag"], {"user_id": vector["user"], **vector["attributes"]})
             assert (got.enabled, got.bucket) == (vector["enabled"], vector["bucket"])
             assert got.variant == (vector["variant"] or ("on" if got.enabled else "off"))
+
+
+async def test_places_of_jobs(memory: KV) -> None:
+    for vector in VECTORS["jobs"]:
+        options = dict(vector["options"])
+        at, delay_ms = options.pop("at", None), options.pop("delayMs", None)
+        job = await Queue(memory, "mails").put(
+            "a", at=at and datetime.fromisoformat(at), delay=delay_ms and delay_ms / 1000, **options
+        )
+        await check_job(memory, vector, job)
 
 
 async def test_the_records_of_the_page(memory: KV) -> None:

@@ -1,13 +1,17 @@
 // Feature flags. The cluster stores their rules, and each program evaluates them itself.
-import { userIdOf, warn } from "../arguments.js";
+import { checkClient, wrongType } from "../arguments.js";
 import type { Kvorum } from "../client.js";
 import { checkName, fromJson, sha256, toJson, utf8 } from "../encoding.js";
 import { typeOf } from "../json.js";
-import { checkArguments } from "../signatures.js";
 
 type Scalar = string | number | boolean | null;
 /** An array or a set matches a rule if one of its elements does. */
 type Attribute = Scalar | readonly Scalar[] | ReadonlySet<Scalar>;
+
+/** As in Python, 42 and "42" are the same user. An empty or missing ID is an unknown user. */
+type UserId = string | number | bigint | null;
+/** The user for whom a flag is evaluated, and the attributes for its `where`. */
+export type Context = { userId?: UserId; [attribute: string]: Attribute | bigint | undefined };
 
 export interface Flag {
   enabled: boolean;
@@ -24,10 +28,13 @@ const FIELDS =
   "description: String, enabled: Boolean, percentage: Number, salt: String, users: Array, " +
   "variants: Object, weights: Object, where: Object";
 
-/** Returns undefined for an unknown flag. Keep the result for some seconds to save round trips. */
-export async function readFlag(kv: Kvorum, name: string, set = "flag"): Promise<Flag | undefined> {
-  [, , set = "flag"] = checkArguments("readFlag", arguments);
-  const record = await kv.get(utf8(keyOf(kv, name, set)));
+/** A context with one of these attributes, but without a user, has probably misnamed the ID. */
+const NAMES_OF_IDS = /^(user_?id|user|uid|_?id|targeting_?key)$/i;
+
+/** Returns undefined for an unknown flag. `FeatureFlags` needs no round trip for a check. */
+export async function readFlag(kv: Kvorum, name: string, set = "flag") {
+  const key = utf8(keyOf(kv, name, set));
+  const record = await kv.get(key);
   try {
     return record && decode(name, record.value);
   } catch (cause) {
@@ -37,7 +44,19 @@ export async function readFlag(kv: Kvorum, name: string, set = "flag"): Promise<
 
 /** Creates or replaces a flag, and returns its revision. Without rules, it is off for all users. */
 export async function setFlag(kv: Kvorum, name: string, rules: Partial<Flag>, set = "flag") {
-  [, , , set = "flag"] = checkArguments("setFlag", arguments);
+  return (await putFlag(kv, utf8(keyOf(kv, name, set)), flagOf(name, rules))).revision;
+}
+
+/** A full store still lets a flag be turned off. `revision` is a condition. */
+export function putFlag(kv: Kvorum, key: Buffer, flag: Flag, revision?: bigint) {
+  const checks = revision === undefined ? [] : [{ key, revision }];
+  const operations = [{ put: { key, value: toJson(flag) } }];
+  return kv.txn({ checks, operations }, { useHeadroom: !flag.enabled });
+}
+
+/** Completes the rules with the defaults. */
+export function flagOf(name: string, rules: Partial<Flag>): Flag {
+  if (typeOf(rules) !== "Object") throw wrongType("rules such as { percentage: 100 }", rules);
   const defaults: Flag = {
     enabled: true,
     percentage: 0,
@@ -50,30 +69,28 @@ export async function setFlag(kv: Kvorum, name: string, rules: Partial<Flag>, se
   };
   const given = fromJson<Partial<Flag>>(toJson(rules)); // This leaves out undefined fields.
   const flag = decode(name, toJson({ ...defaults, ...given }));
-  const expectsUsers = given?.enabled ?? Object.keys(flag.variants).length > 0;
-  const isMeantOn = typeOf(given) === "Object" ? expectsUsers && !("percentage" in given) : given;
-  if (isMeantOn && !flag.users.length && !Object.keys(flag.where).length) {
-    warn(
-      `the feature flag "${name}" is off for all users, because it has no percentage, users or ` +
-        "where: pass { percentage: 100 }, or { percentage: 0 } if this is intended",
+  const isMeantOn = given.enabled ?? Object.keys(flag.variants).length > 0;
+  if (isMeantOn && !["percentage", "users", "where"].some((rule) => rule in given)) {
+    throw new RangeError(
+      `the feature flag "${name}" would be off for all users, because it has no percentage, users ` +
+        "or where: pass { percentage: 100 }, or { percentage: 0 } if this is intended",
     );
   }
-  const put = { key: utf8(keyOf(kv, name, set)), value: toJson(flag) };
-  return (await kv.txn({ operations: [{ put }] }, { useHeadroom: !flag.enabled })).revision;
+  return flag;
 }
 
 /** Returns whether the flag existed. */
 export async function deleteFlag(kv: Kvorum, name: string, set = "flag"): Promise<boolean> {
-  [, , set = "flag"] = checkArguments("deleteFlag", arguments);
-  return kv.delete(keyOf(kv, name, set));
+  const key = keyOf(kv, name, set);
+  return kv.delete(key);
 }
 
 function keyOf(kv: Kvorum, name: string, set: string): string {
-  kv.checkPattern(set);
+  checkClient(kv).checkPattern(set);
   return `${set}:${checkName(name)}`;
 }
 
-function decode(name: string, data: Buffer): Flag {
+export function decode(name: string, data: Buffer): Flag {
   const flag = fromJson<Flag>(data);
   flag.salt ??= name;
   // An unknown field could be a rule of a newer version.
@@ -105,24 +122,52 @@ function checkRules({ percentage, salt, users, where, variants, weights }: Flag)
   if (!shares.some(Boolean)) throw new TypeError("at least one weight must be above 0");
 }
 
-/** Decides for a user, who is unknown if the ID is empty. */
-export function evaluate(flag: Flag, userId = "", attributes: Record<string, Attribute> = {}) {
-  checkArguments("evaluate", arguments);
-  const user = userIdOf(userId);
+/** Like `evaluate`. The context can also name the user as in Python, with `user_id`. */
+export function decide(flag: Flag, context?: Context) {
+  const { user_id, ...attributes } = context ?? {};
+  const hasUser = context != null && ("userId" in context || "user_id" in context);
+  const isSplit = flag.percentage % 100 !== 0 || Object.keys(flag.variants).length > 1;
+  if (!hasUser && flag.enabled && (isSplit || flag.users.length || flag.where.user_id)) {
+    const isId = (name: string) => NAMES_OF_IDS.test(name) && attributes[name] != null;
+    const other = Object.keys(attributes).find((name) => isId(name) && !flag.where[name]);
+    if (other)
+      throw new TypeError(`the context has "${other}", but the flag needs the ID as userId`);
+  }
+  return evaluate(flag, (attributes.userId ?? user_id) as UserId, attributes);
+}
+
+/** Decides for a user. The result is an object, and thus always truthy: test its `enabled`. */
+export function evaluate(flag: Flag, userId?: UserId, attributes: Context = {}) {
+  if (!flag?.where) throw wrongType("a flag that readFlag has found", flag);
+  if (typeOf(attributes ?? {}) !== "Object") throw wrongType("an object of attributes", attributes);
+  const user = textOf(userId);
+  const matches = ([name, values]: [string, Scalar[]]) =>
+    name === "user_id" && attributes?.user_id === undefined
+      ? !!user && values.some((id) => (Number.isInteger(id) ? `${id}` : id) === user)
+      : hasOneOf(attributes?.[name], values);
   const hash = user ? sha256(`${flag.salt}\0${user}`) : undefined;
   const bucket = hash && Number(hash.readBigUInt64BE(0) % 1_000_000n);
   const rules = Object.entries(flag.where);
   const enabled =
     flag.enabled &&
     (flag.users.includes(user) ||
-      (rules.length > 0 && rules.every(([name, values]) => hasOneOf(attributes?.[name], values))) ||
+      (rules.length > 0 && rules.every(matches)) ||
       (bucket === undefined ? flag.percentage === 100 : bucket < flag.percentage * 10_000));
   const point = hash ? Number(hash.readBigUInt64BE(8)) / 2 ** 64 : 0;
   const variant = enabled ? variantAt(flag, point) : undefined;
   return { enabled, bucket, variant, value: variant && flag.variants[variant] };
 }
 
-function hasOneOf(attribute: Attribute, values: Scalar[]): boolean {
+function textOf(user: unknown): string {
+  if (user == null || user === false) return "";
+  // An ID of a database driver has its own text. All other objects would be the same user.
+  const hasText = typeOf(user) === "Object" && (user.toString ?? {}.toString) !== {}.toString;
+  const isId = ["string", "bigint"].includes(typeof user) || Number.isSafeInteger(user);
+  if (isId || hasText) return `${user}`;
+  throw wrongType("text or an integer as the ID of the user", user);
+}
+
+function hasOneOf(attribute: Context[string], values: Scalar[]): boolean {
   const isList = Array.isArray(attribute) || attribute instanceof Set;
   return (isList ? [...attribute] : [attribute]).some((element) => values.includes(element));
 }

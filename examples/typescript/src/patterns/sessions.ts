@@ -1,11 +1,13 @@
 // Login sessions. Every write checks that its session exists, so no late request can restore one.
 import { randomBytes } from "node:crypto";
 import { crc32 } from "node:zlib";
-import { checkText, positive } from "../arguments.js";
+import { CALL, type CallOptions, callable, checkClient, checkText } from "../arguments.js";
+import { type OptionsOf, options, positive, required, type Rest } from "../arguments.js";
+import { withoutIndex, wrongType } from "../arguments.js";
 import type { Kvorum } from "../client.js";
-import { KvorumError } from "../connection.js";
 import { escapePart, fromJson, prefixRange, sha256, toJson, utf8 } from "../encoding.js";
-import { checkArguments } from "../signatures.js";
+import { hasReason } from "../errors.js";
+import { typeOf } from "../json.js";
 
 type Data = Record<string, unknown>;
 type Session = { id: string; user: string | null; data: Data };
@@ -16,6 +18,21 @@ const PAGE_SIZE = 100;
 const RETIRED_MS = 60_000;
 /** The TTL of an end record counts from its write, which follows the read that has computed it. */
 const END_TOLERANCE_MS = 1000;
+
+const STORE = options({
+  /** A session ends after this time without a refresh. */
+  ttlMs: required(positive),
+  /** The maximum age. It also ends sessions that were created with a longer one, or with none. */
+  lifetimeMs: positive,
+});
+const DESTROY_ALL = options({
+  /** The ID or the token of a session that stays. */
+  keep: (id: string) => {
+    const isValid = /^([\w-]{16}|~?[\w-]{64})$/.test(checkText(id, "the ID of a session"));
+    if (!isValid) throw new RangeError("expected the ID or the token of a session");
+  },
+  ...CALL.fields,
+});
 
 export function tokenOf(random: Buffer): string {
   const checksum = Buffer.alloc(4);
@@ -32,12 +49,22 @@ export function keysOf(name: string, cookie: string) {
   return { id, life, data, end, refreshed, range: prefixRange(`${name}:${id}:`) };
 }
 
+/** Returns the entries of a life record, with which `ofUser` and `destroyAll` find it. */
+export function entriesOf(name: string, id: string, user: string | null) {
+  return user === null ? [] : [{ index: `${name}.user`, value: utf8(`${escapePart(user)}:${id}`) }];
+}
+
 function putMark(key: Buffer, ms: number) {
   return { put: { key, value: toJson(true), ttlMs: positive(Math.ceil(ms)) } };
 }
 
 function ignoreFullStore(error: unknown): undefined {
-  if (!(error instanceof KvorumError && error.reason === "QUOTA_EXCEEDED")) throw error;
+  if (!hasReason(error, "QUOTA_EXCEEDED")) throw error;
+}
+
+function checkData(data: Data, expected: string): Data {
+  if (typeOf(data) !== "Object") throw wrongType(expected, data);
+  return data;
 }
 
 function encode(data: Data): Buffer {
@@ -52,31 +79,33 @@ function createdMs({ value, updateTimeMs }: { value: Buffer; updateTimeMs: bigin
 }
 
 export class SessionStore {
-  /** `lifetimeMs` also ends sessions that were created with a longer one or with none. */
+  private readonly options: OptionsOf<typeof STORE>;
+
   constructor(
     private readonly kv: Kvorum,
-    private readonly options: { ttlMs: number; lifetimeMs?: number },
+    given: OptionsOf<typeof STORE>,
     private readonly name = "session",
   ) {
-    checkArguments("new SessionStore", arguments);
-    kv.checkPattern(name);
+    this.options = STORE(given);
+    checkClient(kv).checkPattern(name);
   }
 
   /** Returns the token, which only the browser of the user may get. */
-  async create(user: string | null, data: Data = {}): Promise<string> {
-    [, data = {}] = checkArguments("SessionStore.create", arguments);
-    checkArguments("SessionStore", [this.options]);
+  async create(
+    user: string | null,
+    ...given: [data?: Data, options?: CallOptions]
+  ): Promise<string> {
+    const [data = {}, ...rest] = withoutIndex(given);
+    const value = encode(checkData(data, "an object as the data of a session"));
     const token = tokenOf(randomBytes(44));
     const keys = keysOf(this.name, token);
     const { ttlMs: idleMs, lifetimeMs } = this.options;
     const life: Life = { user, idle_ms: idleMs, ends: lifetimeMs !== undefined };
-    const index = `${this.name}.user`;
-    const indexEntries =
-      user === null ? [] : [{ index, value: utf8(`${escapePart(user)}:${keys.id}`) }];
-    await this.kv.txn({
+    const indexEntries = entriesOf(this.name, keys.id, user);
+    await this.kv.within(...rest).txn({
       operations: [
         { put: { key: keys.life, value: toJson(life), ttlMs: positive(idleMs), indexEntries } },
-        { put: { key: keys.data, value: encode(data), ttlMs: positive(idleMs) } },
+        { put: { key: keys.data, value, ttlMs: positive(idleMs) } },
         putMark(keys.refreshed, idleMs / 10),
         ...(lifetimeMs === undefined ? [] : [putMark(keys.end, lifetimeMs)]),
       ],
@@ -85,17 +114,86 @@ export class SessionStore {
   }
 
   /** Returns the session and restarts its idle time. Returns undefined if there is no session. */
-  async refresh(token: string): Promise<Session | undefined> {
-    checkArguments("SessionStore.refresh", arguments);
-    const found = await this.read(token);
+  async refresh(token: string, ...rest: Rest<CallOptions>): Promise<Session | undefined> {
+    return this.refreshWith(this.kv.within(...rest), token);
+  }
+
+  /** Sets the fields that `change` returns. Returns false if there is no session. */
+  async update(token: string, change: (data: Data) => Data, ...rest: Rest<CallOptions>) {
+    const kv = this.kv.within(...rest);
+    callable(change);
+    for (let found; (found = await this.read(kv, token)) && found.leftMs > 0; ) {
+      const { key, value, revision } = found.data;
+      const data = fromJson<Data>(value);
+      const changed = checkData(change({ ...data }), "the function to return the fields to set");
+      const put = { key, value: encode({ ...data, ...changed }), keepTtl: true };
+      const checks = [...found.checks, { key, revision }];
+      if ((await kv.txn({ checks, operations: [{ put }] })).succeeded) return true;
+    }
+    return false;
+  }
+
+  async destroy(token: string, ...rest: Rest<CallOptions>): Promise<boolean> {
+    return this.destroyWith(this.kv.within(...rest), token);
+  }
+
+  /**
+   * Returns all sessions of a user. With a `cursor`, which is empty at first, it returns one page.
+   * Only the last page has an empty cursor.
+   */
+  async ofUser(user: string, ...given: [cursor?: string, options?: CallOptions]) {
+    let [cursor, ...rest] = withoutIndex(given);
+    const kv = this.kv.within(...rest);
+    if (cursor !== undefined) return this.pageOf(kv, user, String(cursor ?? ""));
+    const sessions = new Map<string, Session>(); // A rotation can move a session to the next page.
+    do {
+      const page = await this.pageOf(kv, user, cursor ?? "");
+      for (const session of page.sessions) sessions.set(session.id, session);
+      cursor = page.cursor;
+    } while (cursor);
+    return { sessions: [...sessions.values()] as (Session & { user: string })[], cursor };
+  }
+
+  /** Ends the session with this ID if it belongs to the user. Returns whether it existed. */
+  async destroyOne(user: string, id: string, ...rest: Rest<CallOptions>): Promise<boolean> {
+    const [kv, value] = [
+      this.kv.within(...rest),
+      utf8(`${escapePart(user)}:${checkText(id, "an ID")}`),
+    ];
+    return (await this.end(kv, (await this.lives(kv, { value })).lives)) > 0;
+  }
+
+  /**
+   * Ends all sessions that the user has when the call begins, and returns their number. If another
+   * call with `keep` has ended the kept one in the last minute, this ends none, so that one remains.
+   */
+  async destroyAll(user: string, ...rest: Rest<OptionsOf<typeof DESTROY_ALL>>): Promise<number> {
+    const { keep, ...limits } = DESTROY_ALL(...rest);
+    const [kv, kept] = [this.kv.within(limits), keep && keysOf(this.name, keep).id];
+    let [count, cursor] = [0, ""];
+    do {
+      const { lives, next } = await this.lives(
+        kv,
+        { prefix: utf8(`${escapePart(user)}:`) },
+        cursor,
+      );
+      const others = lives.filter(({ id }) => id !== kept);
+      count += await this.end(kv, others, kept);
+      cursor = next;
+    } while (cursor);
+    return count;
+  }
+
+  private async refreshWith(kv: Kvorum, token: string): Promise<Session | undefined> {
+    const found = await this.read(kv, token);
     if (!found) return undefined;
     const { keys, stored, life, data, checks, leftMs, needsEnd } = found;
-    if (leftMs <= 0) return this.destroy(token).then(() => undefined);
+    if (leftMs <= 0) return this.destroyWith(kv, token).then(() => undefined);
     if (found.isDue) {
       const [key, ttlMs] = [keys.life, positive(life.idle_ms)];
       const value = toJson({ ...life, ends: true, created_ms: createdMs(stored) });
       const put = { key, value, ttlMs, indexEntries: stored.indexEntries };
-      const writing = this.kv.txn({
+      const writing = kv.txn({
         checks: needsEnd ? [...checks, { key, revision: stored.revision }] : checks,
         operations: [
           ...(needsEnd ? [{ put }, putMark(keys.end, leftMs)] : [{ touch: { key, ttlMs } }]),
@@ -106,42 +204,24 @@ export class SessionStore {
       // A full store does not refresh the session, but its user must still be able to log out.
       const result = await writing.catch(ignoreFullStore);
       // A concurrent request may have stored the new end first.
-      if (result && !result.succeeded) return needsEnd ? this.refresh(token) : undefined;
+      if (result && !result.succeeded) return needsEnd ? this.refreshWith(kv, token) : undefined;
     }
     return { id: keys.id, user: life.user ?? null, data: fromJson<Data>(data.value) };
   }
 
-  /** Sets the fields that `change` returns. Returns false if there is no session. */
-  async update(token: string, change: (data: Data) => Data): Promise<boolean> {
-    checkArguments("SessionStore.update", arguments);
-    for (let found; (found = await this.read(token)) && found.leftMs > 0; ) {
-      const { key, value, revision } = found.data;
-      const data = fromJson<Data>(value);
-      const changed = change({ ...data });
-      toJson(changed ?? {}); // Spreading a Promise or a Map would silently change nothing.
-      const put = { key, value: encode({ ...data, ...changed }), keepTtl: true };
-      const checks = [...found.checks, { key, revision }];
-      if ((await this.kv.txn({ checks, operations: [{ put }] })).succeeded) return true;
-    }
-    return false;
-  }
-
-  async destroy(token: string): Promise<boolean> {
-    checkArguments("SessionStore.destroy", arguments);
+  private async destroyWith(kv: Kvorum, token: string): Promise<boolean> {
     const { life, range } = keysOf(this.name, token);
     const checks = [{ key: life, exists: true }];
-    return (await this.kv.txn({ checks, operations: [{ deleteRange: { range } }] })).succeeded;
+    return (await kv.txn({ checks, operations: [{ deleteRange: { range } }] })).succeeded;
   }
 
-  /** Returns a page of the sessions of a user. Only the last page has an empty cursor. */
-  async ofUser(user: string, cursor = "") {
-    [, cursor = ""] = checkArguments("SessionStore.ofUser", arguments);
+  private async pageOf(kv: Kvorum, user: string, cursor: string) {
     const prefix = utf8(`${escapePart(user)}:`);
-    const { lives, next, nowMs } = await this.lives({ prefix }, String(cursor ?? ""));
+    const { lives, next, nowMs } = await this.lives(kv, { prefix }, cursor);
     const operations = lives.flatMap(({ id }) =>
       ["data", "end"].map((part) => ({ get: { key: utf8(`${this.name}:${id}:${part}`) } })),
     );
-    const results = lives.length ? (await this.kv.txn({ operations })).results : [];
+    const results = lives.length ? (await kv.txn({ operations })).results : [];
     const sessions = lives.flatMap(({ id, record }, i) => {
       const [data, end] = results.slice(2 * i, 2 * i + 2).map(({ get }) => get!.record);
       const isOver = this.leftMs(record, nowMs) <= 0;
@@ -151,38 +231,10 @@ export class SessionStore {
     return { sessions, cursor: next };
   }
 
-  /** Ends the session with this ID if it belongs to the user. Returns whether it existed. */
-  async destroyOne(user: string, id: string): Promise<boolean> {
-    checkArguments("SessionStore.destroyOne", arguments);
-    const { lives } = await this.lives({ value: utf8(`${escapePart(user)}:${id}`) });
-    return (await this.end(lives)) > 0;
-  }
-
-  /**
-   * Like `destroyAll(user)`, but the session with the ID or the token `keep` stays. If another such
-   * call has ended it in the last minute, this one ends nothing, so that one session remains.
-   */
-  destroyAll(user: string, options: { keep?: string }): Promise<number>;
-  /** Ends all sessions that the user has when the call begins. Returns their number. */
-  destroyAll(user: string): Promise<number>;
-  async destroyAll(user: string, options?: { keep?: string }): Promise<number> {
-    [, options] = checkArguments("SessionStore.destroyAll", arguments);
-    const keep = options?.keep;
-    const kept = typeof keep === "string" && keep ? keysOf(this.name, keep).id : undefined;
-    let [count, cursor] = [0, ""];
-    do {
-      const { lives, next } = await this.lives({ prefix: utf8(`${escapePart(user)}:`) }, cursor);
-      const others = lives.filter(({ id }) => id !== kept);
-      count += await this.end(others, kept);
-      cursor = next;
-    } while (cursor);
-    return count;
-  }
-
   /** Returns a page of the life records in the index of the users. */
-  private async lives(selection: { prefix?: Buffer; value?: Buffer }, pageToken = "") {
+  private async lives(kv: Kvorum, selection: { prefix?: Buffer; value?: Buffer }, pageToken = "") {
     const index = { index: `${this.name}.user`, ...selection };
-    const found = await this.kv.list({ index, pageSize: PAGE_SIZE, pageToken });
+    const found = await kv.list({ index, pageSize: PAGE_SIZE, pageToken });
     const lives = found.records.flatMap((record) => {
       const [name, id, part] = record.key.toString().split(":");
       return name === this.name && part === "life" ? [{ id, record }] : [];
@@ -191,7 +243,7 @@ export class SessionStore {
   }
 
   /** Ends sessions. If they end in favor of the session `kept`, they are marked as retired. */
-  private async end(sessions: { id: string }[], kept?: string): Promise<number> {
+  private async end(kv: Kvorum, sessions: { id: string }[], kept?: string): Promise<number> {
     if (!sessions.length) return 0;
     const ranges = sessions.map(({ id }) => prefixRange(`${this.name}:${id}:`));
     const operations = ranges.map((range) => ({ deleteRange: { range } }));
@@ -201,10 +253,10 @@ export class SessionStore {
     if (kept) {
       const marks = sessions.map(({ id }) => putMark(retired(id), RETIRED_MS));
       const marking = { checks, operations: [...operations, ...marks] };
-      result = await this.kv.txn(marking, { useHeadroom: true }).catch(ignoreFullStore);
+      result = await kv.txn(marking, { useHeadroom: true }).catch(ignoreFullStore);
     }
     // Without the marks, the transaction needs no space.
-    result ??= await this.kv.txn({ checks, operations });
+    result ??= await kv.txn({ checks, operations });
     return result.results.filter(({ deleteRange }) => deleteRange?.deleted).length;
   }
 
@@ -213,10 +265,11 @@ export class SessionStore {
     return createdMs(life) + Number(this.options.lifetimeMs ?? Infinity) - Number(nowMs);
   }
 
-  private async read(token: string) {
-    if (!/^~?[\w-]{64}$/.test(token)) return undefined;
+  private async read(kv: Kvorum, token: string) {
+    // A missing cookie is no session.
+    if (!token || !/^~?[\w-]{64}$/.test(checkText(token, "a token"))) return undefined;
     const keys = keysOf(this.name, token);
-    const { records, nowMs } = await this.kv.list({ range: keys.range });
+    const { records, nowMs } = await kv.list({ range: keys.range });
     const find = (key: Buffer) => records.find((record) => record.key.equals(key));
     const [stored, data, end] = [keys.life, keys.data, keys.end].map(find);
     const life = stored && fromJson<Life>(stored.value);

@@ -1,0 +1,142 @@
+// Adds jobs to the queues whose workers run in Python, and cancels them.
+import { randomBytes } from "node:crypto";
+import { CALL, type CallOptions, checkClient, checkText, integer } from "../arguments.js";
+import { nonNegative, type OptionsOf, options, required, type Rest } from "../arguments.js";
+import { wrongType } from "../arguments.js";
+import { type Change, include } from "../change.js";
+import type { Kvorum } from "../client.js";
+import { fromJson, toJson, utf8 } from "../encoding.js";
+import { hasReason } from "../errors.js";
+import { typeOf } from "../json.js";
+import { indexValue } from "./index-values.js";
+
+const checkKey = (key: string) => {
+  if (!utf8(key).length) throw new RangeError("the key of a job cannot be empty");
+};
+const JOB = options({
+  /** No worker takes the job before this delay is over, by the clock of the cluster. */
+  delayMs: nonNegative,
+  /** Instead of a delay. A time in the past means now. */
+  at: (time: Date) => {
+    if (typeOf(time) !== "Date") throw wrongType("a Date", time);
+    if (Number.isNaN(+time)) throw new RangeError("the Date is invalid");
+  },
+  /** Jobs with a higher priority come first. The default is 0. */
+  priority: integer,
+  /** At most one job with this key is in the queue, not counting dead ones. */
+  key: checkKey,
+});
+const PUT = options({ ...JOB.fields, ...CALL.fields });
+const BY_KEY = options({ key: required(checkKey) });
+export type JobOptions = OptionsOf<typeof JOB>;
+
+/** The place of a job up to this size has a copy of it, which saves its worker a round trip. */
+const MAX_COPY_BYTES = 3 << 10;
+const NULL = toJson(null);
+let lastMicroseconds = 0;
+
+export class Queue<T = unknown> {
+  private readonly prefix: string;
+  private readonly index: string;
+
+  constructor(
+    private readonly kv: Kvorum,
+    name: string,
+  ) {
+    checkClient(kv).checkPattern(name);
+    [this.prefix, this.index] = [`queue:${name}:`, `queue.${name}`];
+  }
+
+  /** Adds a job, and returns its ID. If a job has the `key` already, this only returns its ID. */
+  async put(value: T, ...rest: Rest<OptionsOf<typeof PUT>>): Promise<string> {
+    const { timeoutMs, signal, ...job } = PUT(...rest);
+    const { id, operations } = this.adding(value, job);
+    try {
+      await this.kv.txn({ operations }, { timeoutMs, signal });
+      return id;
+    } catch (error) {
+      if (!hasReason(error, "UNIQUE_VIOLATION")) throw error;
+      return error.metadata.owner.slice(`${this.prefix}job:`.length);
+    }
+  }
+
+  /** Adds a job in a transaction, which fails with UNIQUE_VIOLATION if a job has the `key`. */
+  putTo(change: Change, value: T, ...rest: Rest<JobOptions>): string {
+    const { id, operations } = this.adding(value, JOB(...rest));
+    include(change, this.kv, { operations });
+    return id;
+  }
+
+  /** Deletes a job unless a worker has taken it, or it is dead. True means that it will not run. */
+  async cancel(job: string | { key: string }, ...rest: Rest<CallOptions>): Promise<boolean> {
+    const kv = this.kv.within(...rest);
+    for (let record; (record = await this.find(kv, job)); ) {
+      const notes = fromJson<{ place: string; every_ms?: number }>(record.metadata);
+      if (notes.every_ms) throw new RangeError("the job has a schedule: unschedule it in Python");
+      // A worker can move a delayed job to a ready place. It does not change the record for this.
+      const places = new Set([
+        notes.place,
+        notes.place.replace(/^later:(.*?):(.*?):/, "ready:$2:$1:"),
+      ]);
+      const keys = [...places].map((place) => this.key(`place:${place}`));
+      const all = [record.key, ...keys, this.key(`hold:${notes.place}`)];
+      const operations = all.map((key) => ({ delete: { key } }));
+      const unchanged = { key: record.key, revision: record.revision };
+      let failedCheck;
+      for (const key of keys) {
+        ({ failedCheck } = await kv.txn({
+          checks: [unchanged, { key, exists: true }],
+          operations,
+        }));
+        if (failedCheck === undefined) return true;
+      }
+      if (failedCheck === 1) break;
+    }
+    return false;
+  }
+
+  private async find(kv: Kvorum, job: string | { key: string }) {
+    if (typeOf(job) === "Object") {
+      const index = { index: this.index, value: utf8(BY_KEY(job as { key: string }).key) };
+      return (await kv.list({ index, pageSize: 1 })).records.at(0);
+    }
+    const record = await kv.get(this.key(`job:${checkText(job as string, "the ID of a job")}`));
+    if (record || /^[0-9a-f]{16}$/.test(job as string)) return record;
+    throw new RangeError("the text is not the ID of a job: for the key of a job, pass { key }");
+  }
+
+  private adding(value: T, { delayMs, at, priority = 0, key }: JobOptions) {
+    if (at && delayMs !== undefined) throw new TypeError("give either delayMs or at");
+    const [id, now] = [randomBytes(8).toString("hex"), Date.now()];
+    const waitMs = at ? Math.max(+at - now, 0) : (delayMs ?? 0);
+    const [time, urgency] = [
+      timeOf(at && waitMs ? +at * 1000 : distinct(now) + waitMs * 1000),
+      `${indexValue(-priority)}`.slice(2),
+    ];
+    const place = `${waitMs ? `later:${time}:${urgency}` : `ready:${urgency}:${time}`}:0:${id}`;
+    const job = { value: toJson(value), metadata: toJson({ place, key }) };
+    const indexEntries = key ? [{ index: this.index, value: utf8(key), unique: true }] : [];
+    const copy = job.value.length + job.metadata.length <= MAX_COPY_BYTES ? job : { value: NULL };
+    const puts = [
+      { key: this.key(`job:${id}`), ...job, indexEntries },
+      { key: this.key(`place:${place}`), ...copy },
+      ...(waitMs ? [{ key: this.key(`hold:${place}`), value: NULL, ttlMs: BigInt(waitMs) }] : []),
+    ];
+    return { id, operations: puts.map((put) => ({ put })) };
+  }
+
+  private key(rest: string): Buffer {
+    return utf8(this.prefix + rest);
+  }
+}
+
+/** The time orders the jobs, so those of one millisecond get increasing microseconds. */
+function distinct(nowMs: number): number {
+  const isTaken = nowMs * 1000 <= lastMicroseconds && lastMicroseconds < (nowMs + 1000) * 1000;
+  return (lastMicroseconds = isTaken ? lastMicroseconds + 1 : nowMs * 1000);
+}
+
+function timeOf(microseconds: number): string {
+  const time = new Date(Math.floor(microseconds / 1000)).toISOString().replace(/[-:Z]/g, "");
+  return `${time}${`${microseconds % 1000}`.padStart(3, "0")}Z`;
+}

@@ -1,0 +1,19 @@
+// Joins AbortSignals. `AbortSignal.any` of Node.js 20 never frees what a lasting signal has joined.
+import { aborted, KvorumError } from "./errors.js";
+
+/** Returns a controller that aborts with any of the signals. Abort it to remove its listeners. */
+export function following(...signals: (AbortSignal | undefined)[]): AbortController {
+  const controller = new AbortController();
+  for (const signal of signals) {
+    if (!signal || controller.signal.aborted) continue;
+    const { signal: own } = controller;
+    const abort = () =>
+      controller.abort(signal.reason instanceof KvorumError ? signal.reason : aborted(signal));
+    if (signal.aborted) abort();
+    signal.addEventListener("abort", abort);
+    const forget = () => signal.removeEventListener("abort", abort);
+    if (own.aborted) forget();
+    else own.addEventListener("abort", forget);
+  }
+  return controller;
+}

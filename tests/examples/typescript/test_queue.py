@@ -1,0 +1,92 @@
+"""TypeScript adds and cancels the jobs of Python's workers."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from kvorum.patterns import Queue
+from tests.support.client.job_vectors import check_job
+from tests.support.node.secured import SecuredNode
+from tests.support.sources import ROOT
+from tests.support.typescript import Thrown, both
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+MAILS = "new Queue(kv, '{mails}')"
+
+
+async def test_the_vectors_of_jobs(example: Path, node: SecuredNode) -> None:
+    async with both(example, node) as (kv, ts):
+        for vector in json.loads((ROOT / "docs/patterns/vectors.json").read_bytes())["jobs"]:
+            options = "{...options, at: options.at && new Date(options.at)}"
+            put = f"new Queue(kv, 'mails').put('a', {options})"
+            await check_job(kv, vector, await ts(put, options=vector["options"]))
+
+
+@pytest.mark.parametrize("partitions", [1, 4])
+async def test_a_worker_runs_the_jobs_in_order(
+    example: Path, node: SecuredNode, partitions: int
+) -> None:
+    async with both(example, node, partitions=partitions) as (kv, ts):
+        await ts(f"{MAILS}.put('tomorrow', {{delayMs: 86_400_000, priority: 9}})")
+        await ts(f"{MAILS}.put('soon', {{delayMs: 1, priority: -1}})")
+        await ts(f"Promise.all([...Array(20).keys()].map((n) => {MAILS}.put(n)))")
+        await ts(f"{MAILS}.put('x'.repeat(5000), {{priority: 1, at: new Date(0)}})")
+        queue, values = Queue(kv, "{mails}"), []
+        async for job in queue.consume():
+            async with job:
+                values.append(job.value)
+            if job.value == "soon":
+                break
+        assert values == ["x" * 5000, *range(20), "soon"]
+        assert [job.value for job in (await queue.jobs("delayed")).jobs] == ["tomorrow"]
+
+
+async def test_keys_and_cancel(example: Path, node: SecuredNode) -> None:
+    async with both(example, node) as (kv, ts):
+        queue = Queue(kv, "{mails}")
+        for key in ("remind:7%", "\0東京"):
+            ours = await queue.put(1, key=key, delay=600)
+            assert await ts(f"{MAILS}.put(2, {{key}})", key=key) == ours
+            with pytest.raises(Thrown, match="UNIQUE_VIOLATION"):
+                await ts(
+                    f"({MAILS}.putTo((globalThis.c = kv.atomic()), 2, {{key}}), c.commit())",
+                    key=key,
+                )
+            assert await ts(f"{MAILS}.cancel({{key}})", key=key) is True
+            theirs = await ts(f"{MAILS}.put(2, {{key}})", key=key)
+            assert await queue.put(1, key=key) == theirs
+            assert [await ts(f"{MAILS}.cancel(id)", id=theirs) for _ in "ab"] == [True, False]
+        assert not await kv.list("queue:")
+
+        # A worker moves a delayed job to a ready place if many are due.
+        moved = await ts(f"{MAILS}.put(1, {{delayMs: 600_000}})")
+        [place] = await kv.list("queue:{mails}:place:")
+        time, urgency = place.key.split(":")[4:6]
+        await kv.delete_range("queue:{mails}:hold:")
+        await kv.delete(place.key)
+        await kv.put(f"queue:{{mails}}:place:ready:{urgency}:{time}:0:{moved}", None)
+        assert await ts(f"{MAILS}.cancel(id)", id=moved) is True
+        assert not await kv.list("queue:")
+
+        taken = await ts(f"{MAILS}.put(1)")
+        async for job in queue.consume(max_attempts=1):
+            async with job:
+                assert await ts(f"{MAILS}.cancel(id)", id=taken) is False
+                raise ValueError("the job dies")
+            break
+        assert await ts(f"{MAILS}.cancel(id)", id=taken) is False
+        assert (await queue.statistics()).dead == 1
+
+        await queue.schedule("daily", 1, cron="@daily")
+        for call, error in {
+            "cancel({key: 'daily'})": "has a schedule",
+            "cancel('daily')": "pass { key }",
+            "cancel({key: undefined})": "TypeError",
+            "put(1, {delay: 5})": "TypeError",
+            "put(1, {at: '2100-01-01'})": "a Date",
+            "put(1, {at: new Date(), delayMs: 1})": "either",
+        }.items():
+            with pytest.raises(Thrown, match=error):
+                await ts(f"{MAILS}.{call}")
