@@ -75,6 +75,7 @@ nav:
           - testing.md
           - changing-an-application.md
       - Other clients:
+          - node-js.md
           - other-languages.md
           - writing-a-client.md
           - java.md
@@ -142,6 +143,7 @@ nav:
           - reference/errors.md
           - reference/limits.md
           - reference/integrations.md
+      - Node.js API: reference/node-js.md
       - Patterns:
           - reference/patterns.md
           - reference/patterns/collection.md

@@ -1,4 +1,4 @@
-"""The store for express-session, and the application and the stores in the package's README."""
+"""The store for express-session, and the application and the stores in the manual."""
 
 import asyncio
 import json
@@ -15,24 +15,11 @@ from tests.support.client.outages import unreachable_target
 from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.node.secured import SecuredNode
 from tests.support.sources import ROOT
-from tests.support.typescript import README, both
+from tests.support.typescript import both
 from tests.support.typescript_calls import COUNTING
+from tests.support.typescript_manual import REFERENCE, SHOP
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
-
-PACKAGES = (
-    "express@5.1.0 express-session@1.19.0 passport@0.7.0 @types/express-session@1.18.2 "
-    "express-rate-limit@8.7.6 keyv@5.6.0 keyv6@npm:keyv@6.2.0 cache-manager@7.2.9"
-)
-
-
-@pytest.fixture(scope="module")
-def site(project: Path) -> Path:
-    """A project with kvorum and Express."""
-    assert not list(project.glob("node_modules/express*")), "kvorum must not depend on Express"
-    site = shutil.copytree(project, project.with_name("site"), symlinks=True)
-    subprocess.run(f"npm install --no-audit {PACKAGES}".split(), cwd=site, check=True)
-    return site
 
 
 async def run(site: Path, command: str, **variables: str) -> subprocess.CompletedProcess[str]:
@@ -73,7 +60,7 @@ async def test_a_touch_is_one_rpc_with_partitions(example: Path, node: SecuredNo
 
 
 async def test_the_stores_for_other_libraries(node: SecuredNode, site: Path) -> None:
-    for name, code in re.findall(r"```javascript\n// (\S+-store.mjs)\n(.*?)```", README, re.S):
+    for name, code in re.findall(r"```javascript\n// (\S+-store.mjs)\n(.*?)```", REFERENCE, re.S):
         (site / name).write_text(code)
     shutil.copy(ROOT / "tests/examples/typescript/recipes.js", site)
     ended = await run(
@@ -101,6 +88,7 @@ import { randomBytes } from "node:crypto";
 import passport from "passport";
 passport.serializeUser((user, done) => done(null, user));
 passport.deserializeUser((user, done) => done(null, user));
+app.get("/", (request, response) => response.json(request.session.user ?? null));
 app.use(passport.session());
 app.post("/remember", (request, response) => request.login("ann", (error) => {
   request.session.cookie.maxAge = 30 * 86_400_000;
@@ -139,8 +127,7 @@ const server = app.listen(0, "127.0.0.1", async () => {
 
 
 async def test_the_express_application(node: SecuredNode, site: Path) -> None:
-    [program] = re.findall(r"```js\n(.*?)```", README, re.S)
-    (site / "site.js").write_text(program + PASSPORT + BROWSER)
+    (site / "site.js").write_text(SHOP + PASSPORT + BROWSER)
     ended = await run(
         site,
         "node site.js / /login / /logout /",

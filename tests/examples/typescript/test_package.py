@@ -1,4 +1,4 @@
-"""The installed package in programs that use CommonJS, and the further examples of its README."""
+"""The installed package in programs that use CommonJS, and the examples of its reference."""
 
 import asyncio
 import os
@@ -12,6 +12,7 @@ import pytest
 from tests.support.node.secured import SecuredNode
 from tests.support.sources import ROOT
 from tests.support.typescript import README, install
+from tests.support.typescript_manual import REFERENCE
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -53,12 +54,12 @@ def test_a_failed_build_fails_the_installation(tmp_path: Path) -> None:
 
 
 def test_jest_starts_one_node(commonjs: Path, tmp_path: Path) -> None:
-    for name, code in re.findall(r"```javascript\n// (\S+)\n(.*?)```", README, re.S):
+    for name, code in re.findall(r"```javascript\n// (\S+)\n(.*?)```", REFERENCE, re.S):
         (commonjs / name).write_text(code)
     run(commonjs, "node_modules/.bin/jest", TMPDIR=str(tmp_path))
     assert not list(tmp_path.glob("kvorum-*/*"))
 
-    [faking] = re.findall(r"`(jest.useFakeTimers.*?)`", README)
+    [faking] = re.findall(r"`(jest.useFakeTimers.*?)`", REFERENCE)
     (commonjs / "faked.test.js").write_text(f"""
         const kv = require("kvorum").Kvorum.open();
         afterAll(() => kv.close());
@@ -102,7 +103,7 @@ def test_a_bundle_can_be_an_es_module(commonjs: Path) -> None:
 
 
 async def test_typescript_compiles_to_commonjs(commonjs: Path, node: SecuredNode) -> None:
-    [example] = re.findall(r"```typescript\n(.*?)```", README, re.S)
+    [example] = re.findall(r"```typescript\n(.*?)```", REFERENCE, re.S)
     imports, _, code = example.partition("\n")
     (commonjs / "main.ts").write_text(f"""{imports}
         import {{ Cache, type SessionStore }} from "kvorum";
