@@ -21,7 +21,10 @@ from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.node.secured import SecuredNode
 from tests.support.sources import ROOT
 
-README = (ROOT / "examples/typescript/README.md").read_text("utf-8")
+PACKAGE = "examples/typescript"
+"""The folder of the package in a checkout."""
+README = (ROOT / PACKAGE / "README.md").read_text("utf-8")
+TESTS = ROOT / "tests/examples/typescript"
 
 USERS = """(await Collection.open(kv, '{user}', {
     email: {fields: ['email'], unique: true, values: (user) => [user.email]},
@@ -33,17 +36,21 @@ def build(directory: Path) -> None:
     """Run the commands of the README. They also compile the files in tests/examples/typescript."""
     assert shutil.which("npm"), "these tests need Node.js 20.15 or newer, and npm"
     python = shutil.ignore_patterns("*.py", "__pycache__")
-    shutil.copytree(ROOT / "tests/examples/typescript", directory / "src/tests", ignore=python)
+    shutil.copytree(TESTS, directory / "src/tests", ignore=python)
     [script] = re.findall(r"^    KVORUM=.*\n((?:    .*\n)+)", README, re.M)
     variables = os.environ | {"KVORUM": str(ROOT)}
     subprocess.run(["bash", "-ec", script], cwd=directory, env=variables, timeout=600, check=True)
 
 
+def copy_sources(checkout: Path) -> None:
+    built = shutil.ignore_patterns("node_modules", "dist", "generated")
+    for folder in ("proto", PACKAGE):
+        shutil.copytree(ROOT / folder, checkout / folder, ignore=built)
+
+
 def install(project: Path, checkout: Path) -> None:
     """Create a project, and install the package as the README says, from a copy of its sources."""
-    built = shutil.ignore_patterns("node_modules", "dist", "generated")
-    for folder in ("proto", "examples/typescript"):
-        shutil.copytree(ROOT / folder, checkout / folder, ignore=built)
+    copy_sources(checkout)
     project.mkdir()
     (project / "package.json").write_text('{"type": "module"}')
     [script] = re.findall(r"^    npm ci --prefix.*\n.*\n", README, re.M)

@@ -2,14 +2,6 @@
 import type { Kvorum } from "./client.js";
 import { typeOf } from "./json.js";
 
-const warned = new Set<string>();
-
-/** Warns once of each problem, because it is usually repeated in each request. */
-export function warn(message: string, mistake = message): void {
-  if (!warned.has(mistake)) process.emitWarning(message, "KvorumWarning");
-  warned.add(mistake);
-}
-
 export function wrongType(expected: string, given: unknown): TypeError {
   const advice = typeOf(given) === "Promise" ? ": await it" : "";
   return new TypeError(`expected ${expected}, not ${typeOf(given)}${advice}`);
@@ -194,17 +186,4 @@ export function pairsOf(items: Items): [string, unknown][] {
   const pairs = [...items];
   if (pairs.every((pair) => Array.isArray(pair) && pair.length === 2)) return [...new Map(pairs)];
   throw new TypeError("each of the items must be a pair [key, value]");
-}
-
-/** Throws for an option that is not `known`, because ignoring it would change the result. */
-export function checkOptions<T extends object>(options: T, known: string[]): T {
-  if (typeOf(options) !== "Object") {
-    throw new TypeError(`the options must be an object, not ${typeOf(options)}`);
-  }
-  for (const [name, value] of Object.entries(options)) {
-    if (value === undefined || known.includes(name)) continue;
-    const advice = known.length ? `use ${known.join(", ")}` : "this call has none";
-    throw new TypeError(`unknown option ${JSON.stringify(name)}: ${advice}`);
-  }
-  return options;
 }

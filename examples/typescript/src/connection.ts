@@ -17,8 +17,6 @@ import { MAX_TIMER_MS, nextTurn, performance, setTimeout, sleep } from "./timers
 import { decide, type Event, eventOf } from "./transitions.js";
 import type { Turn } from "./write-order.js";
 
-export { KvorumError };
-
 /** A frozen node must not use up the time of the whole call. */
 const ATTEMPT_MS = 6_000;
 /** With a short timeout, a call leaves a frozen node after twice this share of its time. */

@@ -34,7 +34,7 @@ export class KvorumError extends Error {
     this.mayBeApplied = earlier?.mayBeApplied || isUnanswered || reason === "RESULT_FORGOTTEN";
     if (retryDelay) this.retryMs = Number(retryDelay.seconds) * 1000 + retryDelay.nanos / 1e6;
     if (isUnanswered) this.retryMs = 100;
-    this.isOutage = this.retryMs !== undefined;
+    this.isOutage = this.retryMs !== undefined && !(reason === "TIMEOUT" && "limit" in metadata);
   }
 }
 KvorumError.prototype.name = "KvorumError";

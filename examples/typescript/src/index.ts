@@ -1,4 +1,6 @@
 // The public names of the package.
+import { takeBackRequire } from "./bundled-require.js";
+
 export type { CallOptions } from "./arguments.js";
 export type { Atomic } from "./atomic.js";
 export type { Change } from "./change.js";
@@ -32,3 +34,5 @@ export { SessionStore } from "./patterns/sessions.js";
 export type { Transaction } from "./transaction.js";
 export { rateLimitStore } from "./rate-limit-store.js";
 export type { KeyChange, Revision, Watch, WatchOptions } from "./watch.js";
+
+takeBackRequire();

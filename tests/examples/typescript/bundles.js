@@ -34,7 +34,7 @@ for (const [value, expected] of [
   assert.deepEqual(found, expected);
 }
 
-// `find` warns of an object that it does not recognize as a range.
+// `find` refuses an object that it does not recognize as a range.
 const users = await first.Collection.open(kv, "user", { age: { fields: ["age"], unique: false } });
 await users.find("age", second.range());
 await kv.close();

@@ -3,6 +3,7 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { below, escapePart, fromJson, toJson, unescapePart } from "../encoding.js";
 import { complete } from "../options.js";
+import { partitionOf } from "../partitions.js";
 import { storedTag } from "../patterns/cache.js";
 import { indexValue } from "../patterns/collection.js";
 import { evaluate } from "../patterns/flags.js";
@@ -21,6 +22,9 @@ for (const { prefix, text, times, key } of vectors.hashed_keys) {
 }
 for (const { text, times, tag } of vectors.hashed_tags) {
   assert.equal(storedTag(text.repeat(times)), tag ?? text.repeat(times));
+}
+for (const { key, count, partition } of vectors.partitions) {
+  assert.equal(partitionOf(Buffer.from(key), count), partition);
 }
 for (const { value, hex } of vectors.index_values) {
   assert.equal(indexValue(value).toString("hex"), hex);

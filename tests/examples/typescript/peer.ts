@@ -8,7 +8,7 @@ for (const name in options.tls) options.tls[name] = readFileSync(options.tls[nam
 const open = Kvorum[opening as "connect" | "open"];
 const kv = await open({ serverName: options.tls && "localhost", ...options });
 const warnings: string[] = [];
-process.on("warning", ({ name, message }) => name === "KvorumWarning" && warnings.push(message));
+process.on("warning", ({ name, message }) => name === "Warning" && warnings.push(message));
 Object.assign(globalThis, { kv, warnings });
 for (const file of readdirSync(new URL("../patterns", import.meta.url))) {
   Object.assign(globalThis, await import(`../patterns/${file}`));

@@ -28,11 +28,8 @@ async def test_json_cannot_forge_a_range(example: Path, node: SecuredNode) -> No
 
         count = "(await users.find('email', {})).entries.length".format
         assert [await ts(count("range({prefix})"), prefix=prefix) for prefix in "ab"] == [1, 0]
-        assert await ts(WARNINGS) == []
-        for _repetition in range(2):
-            assert await ts(count("JSON.parse(JSON.stringify(range()))")) == 1
-        [warning] = await ts(WARNINGS)
-        assert "plain object as a range" in warning
+        with pytest.raises(Thrown, match="use range"):
+            await ts(count("JSON.parse(JSON.stringify(range()))"))
 
 
 async def test_flags_accept_each_kind_of_id(example: Path, node: SecuredNode) -> None:

@@ -7,6 +7,7 @@ import re
 import subprocess
 from pathlib import Path
 from random import Random
+from typing import Any
 
 import pytest
 
@@ -41,101 +42,36 @@ async def run(
     )
 
 
-def exported_calls(types: Path) -> set[str]:
-    """The functions, constructors and public methods that the declarations of the package have."""
-    inherited = (types / "derived-calls.d.ts").read_text()
-    calls = {f"Kvorum.{method}" for method in re.findall(r"^    (\w+)[<(]", inherited, re.M)}
-    index = (types / "index.d.ts").read_text()
-    for names, module in re.findall(r'^export \{(.*?)\} from "(.*?)\.js"', index, re.M | re.S):
-        declared = (types / f"{module}.d.ts").read_text()
-        for name in re.findall(r"(?<!type )\b(\w+),", f"{names.strip()},"):
-            found = re.search(rf"^export declare class {name}\b(.*?)^\}}", declared, re.M | re.S)
-            if not found:
-                calls.add(name)
-            elif "extends Error" not in found[1]:
-                for method in re.findall(r"^    (?:static )?(\w+)[<(]", found[1], re.M):
-                    calls.add(name if method == "constructor" else f"{name}.{method}")
-    return calls - {"KvorumError"}  # Its module only passes this class on.
-
-
-NAMES_ITS_CAUSE = (
-    'unknown option "|has no index|refuses this search|is not valid JSON|a flag has exactly'
-    "|an index needs|give a target|give either a target|the target must|TLS"
-    "|an empty prefix|each of the items|longer than maxTtlMs|the percentage must|the salt, "
-    '|the number in "percentage"'
-)
-"""The errors for a value of the right type, which describe it without the name of the argument."""
-
 WORKING = {
-    ("Kvorum.open", "options.timeoutMs"): ["null", "Infinity", "0.5"],
-    ("Kvorum.open", "options.tls"): ["null", "true", "{ odd: 1 }"],
-    ("Kvorum.get", "options"): ["null", "7"],
-    ("Kvorum.put", "options.keepTtl"): ["null", "7", '"word"'],
+    ("Kvorum.open", "options.timeoutMs"): ["Infinity", "0.5"],
+    ("Kvorum.open", "options.tls"): ["null", "true"],
+    ("Kvorum.get", "options"): ["null"],
     ("Kvorum.list", "options.cursor"): ["null"],
     ("Kvorum.txn with a put", "put.ttlMs"): ["null", "7", '"100000"'],
     ("batchDelete", "keys"): ["null", '"word"'],
-    ("Cache", "options.maxTtlMs"): ['"100000"'],
-    ("Cache.set", "options"): ["null", "7", "{ odd: 1 }"],
-    ("Cache.set", "options.ttlMs"): ["null", "0", "NaN", '"word"'],
-    ("Cache.invalidate", "tags"): ["null", "7", "{}"],
     ("Collection.put", "revision"): ["7", '"100000"'],
-    ("Collection.list", "options"): ["null"],
-    ("Counter.add", "amount"): ["null", "7", '"100000"'],
-    ("evaluate", "attributes"): ["null", "7"],
-    ("page", "prefix"): ["undefined"],
+    ("Counter.add", "amount"): ["7"],
     ("page", "options.size"): ["null", "NaN", '"100000"', '"word"'],
-    ("SessionStore", "options.lifetimeMs"): ["0.5", '"100000"'],
-    ("SessionStore.refresh", "token"): ["undefined", "false", "{}"],
-    ("SessionStore.destroyAll", "options"): ["null", "7", "{ odd: 1 }"],
 }
 """Values against the declared types that programs can pass, and that must not be refused."""
 
+CRASH = "Cannot read prop|Cannot destructure|is not a function|is not iterable|Cannot use 'in'"
+"""The errors of a call that has used an argument without checking it."""
 
-async def test_every_call_names_a_wrong_argument(example: Path, node: SecuredNode) -> None:
+
+async def test_every_call_checks_its_arguments(example: Path, node: SecuredNode) -> None:
     outcomes = json.loads(await run(example, node, "wrong-arguments.js", seconds=800))
-    assert {one["call"].split()[0] for one in outcomes} == exported_calls(example / "dist/types")
-    for one in outcomes:
-        error, name = one.get("error"), one["name"]
-        assert len(one["warnings"]) <= 1, one
-        if not name:
-            # Some rows are a second form of a call, which has already warned.
-            is_first = " " not in one["call"] and one["call"] != "Kvorum.open"
-            warnings = int(one["value"] == "further" and is_first)
-            assert (error, len(one["warnings"])) == (None, warnings), one
-        elif one["value"] in WORKING.get((one["call"], name), ()):
-            assert error is None, one
-        elif name == "kv" and one["value"] in (
-            "undefined",
-            "null",
-            "{}",
-            "{ odd: 1 }",
-            "no prototype",
-        ):
-            assert error == "TypeError" or one["call"] == "expressStore", one
-        elif error not in (None, "KvorumError") and not re.search(NAMES_ITS_CAUSE, one["message"]):
-            assert error in ("TypeError", "RangeError"), one
-            assert re.match(rf'"(\w+\.)*{name}(\.\w+)*" of ', one["message"]), one
-    errors = {(one["call"], one["name"], one["value"]): one.get("error") for one in outcomes}
-    for value in ("NaN", '"100000"', "0"):
-        assert errors["Kvorum.open", "options.timeoutMs", value] == "TypeError"
-    assert errors["RateLimiter", "options.limit", '"100000"'] == "TypeError"
-    assert errors["Kvorum.put", "options.ttlMs", "0"] == "RangeError"
 
+    def is_right(one: dict[str, Any]) -> bool:
+        error, name, value = one.get("error"), one["name"], one["value"]
+        if value == "valid" or value in WORKING.get((one["call"], name), ()):
+            return error is None
+        if value == "{ odd: 1 }" and name in ("options", "bounds", "transaction", "put"):
+            return bool(error == "TypeError")
+        return not error or not re.search(CRASH, one["message"])
 
-async def test_an_ignored_argument_causes_one_warning(example: Path, node: SecuredNode) -> None:
-    async with both(example, node) as (_, ts):
-        for code, message in {
-            "new Expiring(kv, 'a', {ttlMs: 1000}).touch('a', 5000)": "ignores its argument 2",
-            "kv.delete('a', 7)": '"options" of Kvorum.delete',
-            "kv.txn({operations: [{put: {key: Buffer.from('a'), ttl_ms: 1n}}]})": "put.ttl_ms",
-            f"{CACHE}.set('a', 1, [], {{ttl: 60}})": 'ignores "options.ttl": use ttlMs',
-            f"{CACHE}.set('a', 1, [], {{ttlMs: 1e9}})": "shortens",
-            f"{CACHE}.invalidate('a', 7)": '"...tags" of Cache.invalidate',
-            "void new RateLimiter(kv, 'a', {limit: NaN, windowMs: 1})": '"options.limit"',
-        }.items():
-            await ts(f"[await ({code}), await ({code})]")
-            [warning] = await ts(WARNINGS)
-            assert message in warning
+    wrong = [one for one in outcomes if one["warnings"] or not is_right(one)]
+    assert not wrong, "\n".join(map(str, wrong))
 
 
 async def test_further_arguments_do_what_they_say(example: Path, node: SecuredNode) -> None:

@@ -28,7 +28,9 @@ from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.node.secured import SecuredNode
 from tests.support.sources import ROOT
 from tests.support.typescript import (
+    PACKAGE,
     README,
+    TESTS,
     Thrown,
     TypeScript,
     both,
@@ -271,8 +273,8 @@ async def test_the_examples_work_in_an_empty_project(node: SecuredNode, project:
     assert len(examples) == 11
     for name, code in examples.items():
         (project / f"{name}.ts").write_text(code)
-    mistakes = (ROOT / "tests/examples/typescript/compile-errors.ts").read_text()
-    (project / "mistakes.ts").write_text(mistakes.replace('from "../', 'from "kvorum/'))
+    mistakes = (TESTS / "compile-errors.ts").read_text()
+    (project / "mistakes.ts").write_text(re.sub(r'from "\.\./.*"', 'from "kvorum"', mistakes))
     (project / "token").write_text(node.tokens["administrator"] + "\n")
     variables = {  # as the Helm chart prints them
         "KVORUM_TARGET": f"kvorum://localhost:{node.address.rpartition(':')[2]}/shop",
@@ -291,10 +293,10 @@ async def test_the_examples_work_in_an_empty_project(node: SecuredNode, project:
             check=False,
         )
         assert ended.returncode == 0, ended.stdout + ended.stderr
-        assert "KvorumWarning" not in ended.stderr
+        assert "Warning" not in ended.stderr
         return ended.stdout
 
-    tsc = checkout / "examples/typescript/node_modules/.bin/tsc"
+    tsc = checkout / PACKAGE / "node_modules/.bin/tsc"
     flags = ("--strict", "--module", "nodenext", "--types", "node")
     await asyncio.to_thread(lambda: run(tsc, *flags, *project.glob("*.ts")))
     async with node.store("administrator") as kv:

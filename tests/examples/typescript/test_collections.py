@@ -74,15 +74,15 @@ async def test_declarations_give_the_catalog_and_the_results_of_python(
         assert [one async for one in Collection(kv, "a", indexes=indexes).verify()] == []
         for search, ids in {
             "'mail', 'ANN'": ["1"],
-            "'mail', {prefix: 'AN'}": ["1"],
-            "'sum', {start: 0}": ["2", "1"],
+            "'mail', range({prefix: 'AN'})": ["1"],
+            "'sum', range({start: 0})": ["2", "1"],
             "'sum', 9.5": ["2"],
-            "'at', {start: [1, new Date(0)]}": ["1"],
+            "'at', range({start: [1, new Date(0)]})": ["1"],
         }.items():
             assert [one["id"] for one in (await ts(f"a.find({search})"))["entries"]] == ids
         untyped = "(await Collection.open(kv, 'a', {at: {fields: ['n', 'at']}}))"
         for bounds, count in {
-            "{start: [1, new Date(0)], end: [1, '~']}": 1,
+            "range({start: [1, new Date(0)], end: [1, '~']})": 1,
             "[1, null]": 0,
         }.items():
             assert len((await ts(f"{untyped}.find('at', {bounds})"))["entries"]) == count
@@ -90,8 +90,8 @@ async def test_declarations_give_the_catalog_and_the_results_of_python(
         for code, message in {
             f"{other}.put('3', {{profile: {{mail: 'aNN'}}}})": "UNIQUE_VIOLATION",
             f"{other}.find('sum', '1')": "catalog has .*decimal.* declares .*text.*another name",
-            "a.find('at', {prefix: ['1']})": "not of the type integer",
-            f"{untyped}.find('at', {{prefix: ['1']}})": "not of the type integer",
+            "a.find('at', range({prefix: ['1']}))": "not of the type integer",
+            f"{untyped}.find('at', range({{prefix: ['1']}}))": "not of the type integer",
             "a.find('at', [1])": r"needs \[n, at\]",
             "a.find('mail', ['Ann', 'Bob'])": "needs no array",
             "Collection.open(kv, 'c', {x: {fields: ['x'], type: 'time'}})": "unknown option",
@@ -251,12 +251,14 @@ async def test_find_selects_what_python_selects(example: Path, node: SecuredNode
             *(("email", one, one) for one in selections),
             ("place", {"prefix": ["a"]}, {"prefix": ("a",)}),
         ]:
-            find = partial(ts, index=index, given=given)
-            page = await find(f"{USERS}.find(index, {{...given, limit: 1}})")
+            bounds = {name: one for name, one in given.items() if name != "reverse"}
+            find = partial(ts, index=index, bounds=bounds, reverse="reverse" in given)
+            search = f"{USERS}.find(index, range(bounds), {{reverse, "
+            page = await find(search + "limit: 1})")
             keys = [one["id"] for one in page["entries"]]
             assert len(keys) == 1
             if page["cursor"]:
-                rest = await find(f"{USERS}.find(index, given, cursor)", cursor=page["cursor"])
+                rest = await find(search + "cursor})", cursor=page["cursor"])
                 keys += [one["id"] for one in rest["entries"]]
             assert keys == [one.key for one in await ours.find(index, **wanted)]
 
@@ -264,9 +266,9 @@ async def test_find_selects_what_python_selects(example: Path, node: SecuredNode
             "ann", Ticket.model_validate({"at": first})
         )
         slots = collection("slot", at="new Date(one.at)")
-        assert (await ts(f"{slots}.find('at', {{start: new Date(0)}})"))["entries"]
+        assert (await ts(f"{slots}.find('at', range({{start: new Date(0)}}))"))["entries"]
         with pytest.raises(Thrown, match="search it with a Date"):
-            await ts(f"{slots}.find('at', {{start: '2020-01-01'}})")
+            await ts(f"{slots}.find('at', range({{start: '2020-01-01'}}))")
 
         await ts(f"(globalThis.users = {USERS}).find('email', 'a')")
         await Collection(kv, "{user}").drop_index("email")
@@ -278,7 +280,7 @@ async def test_the_ttls_and_the_list_of_a_collection(example: Path, node: Secure
     theirs = "(await Collection.open(kv, 'note', {}))"
     async with both(example, node) as (kv, ts):
         for options in ({"ttlMs": 900_000}, {"keepTtl": True}, {}):
-            await ts(f"{theirs}.put('a:b', 1, undefined, options)", options=options)
+            await ts(f"{theirs}.put('a:b', 1, options)", options=options)
             [entry] = await kv.list("note:")
             assert (entry.expires_at is not None) == bool(options)
         await batch_put(kv, {f"note:{name}": 1 for name in (*range(120), "1:draft")})
@@ -378,7 +380,7 @@ async def test_an_index_of_an_earlier_release_never_hides_null_in_a_later_field(
         await ts(f"{theirs}.put('1', {{n: 1, m: 1}})")
         writes_of_searches = """await (async (a, txn, writes = 0) => {
             kv.txn = (...given) => (writes++, txn.apply(kv, given));
-            await Promise.all(Array.from({length: 20}, () => a.find('i', {prefix: [1]})));
+            await Promise.all(Array.from({length: 20}, () => a.find('i', range({prefix: [1]}))));
             kv.txn = txn;
             return writes;
         })"""

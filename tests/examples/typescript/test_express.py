@@ -70,7 +70,7 @@ async def test_the_stores_for_other_libraries(node: SecuredNode, site: Path) -> 
         KVORUM_TLS_CA=str(node.certificates.tls().ca),
         KVORUM_TOKEN=node.tokens["administrator"],
     )
-    assert "KvorumWarning" not in ended.stderr
+    assert "Warning" not in ended.stderr
 
 
 async def test_the_types_of_express_session_accept_the_store(site: Path) -> None:

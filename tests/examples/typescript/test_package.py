@@ -10,8 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.node.secured import SecuredNode
-from tests.support.sources import ROOT
-from tests.support.typescript import README, install
+from tests.support.typescript import README, copy_sources, install
 from tests.support.typescript_manual import REFERENCE
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -75,39 +74,67 @@ def test_jest_starts_one_node(commonjs: Path, tmp_path: Path) -> None:
 
 
 def test_import_and_require_get_the_same_classes(commonjs: Path) -> None:
-    source = ROOT / "examples/typescript/src"
-    files = [
-        one for one in (*source.glob("*.ts"), *source.glob("patterns/*")) if one.stem != "main"
-    ]
-    paths = ["kvorum", *(f"kvorum/{one.relative_to(source).with_suffix('.js')}" for one in files)]
-    (commonjs / "both.mjs").write_text(f"""
+    (commonjs / "both.mjs").write_text("""
         import assert from "node:assert/strict";
-        import {{ createRequire }} from "node:module";
-        for (const path of {paths}) {{
-          const [imported, required] = [await import(path), createRequire(import.meta.url)(path)];
-          for (const name in required) assert.equal(imported[name], required[name], name);
-        }}
+        import { createRequire } from "node:module";
+        const imported = await import("kvorum");
+        const required = createRequire(import.meta.url)("kvorum");
+        for (const name in required) assert.equal(imported[name], required[name], name);
+        await assert.rejects(import("kvorum/client.js"), {code: "ERR_PACKAGE_PATH_NOT_EXPORTED"});
     """)
     run(commonjs, "node both.mjs")
 
 
-def test_a_bundle_can_be_an_es_module(commonjs: Path) -> None:
-    """A bundler cannot convert the `require` of a module that stays outside the bundle."""
-    (commonjs / "entry.mjs").write_text("""
-        import { Kvorum } from "kvorum";
-        console.log(Kvorum === require("kvorum/client.js").Kvorum);
-    """)
-    flags = "--bundle --platform=node --format=esm --external:@grpc/grpc-js --outfile=bundle.mjs"
-    run(commonjs, f"node_modules/.bin/esbuild entry.mjs {flags}")
-    assert run(commonjs, "node bundle.mjs") == "true\n"
+def variables_of(node: SecuredNode) -> dict[str, str]:
+    return {
+        "KVORUM_TARGET": f"localhost:{node.address.rpartition(':')[2]}",
+        "KVORUM_TLS_CA": str(node.certificates.tls().ca),
+        "KVORUM_TOKEN": node.tokens["administrator"],
+    }
+
+
+PROGRAM = """
+    import { Kvorum } from "kvorum";
+    const kv = await Kvorum.connect();
+    await kv.transaction(async (txn) => txn.put("a", (await txn.get("b")) ?? 1));
+    console.log(await kv.get("a"), "require" in globalThis);
+    await kv.close();
+"""
+
+
+@pytest.mark.parametrize("outside", ["", "--external:@grpc/grpc-js"])
+async def test_a_bundle_can_be_an_es_module(
+    commonjs: Path, node: SecuredNode, outside: str
+) -> None:
+    (commonjs / "entry.mjs").write_text(PROGRAM)
+    flags = f"--bundle --platform=node --format=esm {outside} --outfile=bundle.mjs"
+    await asyncio.to_thread(run, commonjs, f"node_modules/.bin/esbuild entry.mjs {flags}")
+    printed = await asyncio.to_thread(run, commonjs, "node bundle.mjs", **variables_of(node))
+    assert printed == "1 false\n"
+
+
+async def test_pnpm_installs_from_git(node: SecuredNode, tmp_path: Path) -> None:
+    checkout, project = tmp_path / "kvorum", tmp_path / "project"
+    copy_sources(checkout)
+    project.mkdir()
+    (project / "package.json").write_text("{}")
+    (project / "main.mjs").write_text(PROGRAM)
+    [command] = re.findall(r"^    (pnpm add .*)", README, re.M)
+    command = command.replace("$URL", checkout.as_uri()).replace("$TAG", "v1").replace('"', "")
+    git = "git -c user.name=test -c user.email=test@example.org"
+    for words in ("init", "add .", "commit -m first", "tag v1"):
+        await asyncio.to_thread(run, checkout, f"{git} {words}")
+    install = f"npx --yes {command.replace('pnpm', 'pnpm@10', 1)} --store-dir {tmp_path}/store"
+    await asyncio.to_thread(run, project, install)
+    printed = await asyncio.to_thread(run, project, "node main.mjs", **variables_of(node))
+    assert printed == "1 false\n"
 
 
 async def test_typescript_compiles_to_commonjs(commonjs: Path, node: SecuredNode) -> None:
     [example] = re.findall(r"```typescript\n(.*?)```", REFERENCE, re.S)
     imports, _, code = example.partition("\n")
     (commonjs / "main.ts").write_text(f"""{imports}
-        import {{ Cache, type SessionStore }} from "kvorum";
-        import {{ Kvorum }} from "kvorum/client.js";
+        import {{ Cache, Kvorum, type SessionStore }} from "kvorum";
         (cache: Cache<number>, sessions: SessionStore, kv: Kvorum) => {{
           ["a"].forEach(cache.invalidate, cache);
           ["a"].map(sessions.destroyAll.bind(sessions));
@@ -120,12 +147,5 @@ async def test_typescript_compiles_to_commonjs(commonjs: Path, node: SecuredNode
     """)
     flags = "--strict --module commonjs --target es2022 --types node"
     await asyncio.to_thread(run, commonjs, f"node_modules/.bin/tsc {flags} main.ts")
-    printed = await asyncio.to_thread(
-        run,
-        commonjs,
-        "node main.js",
-        KVORUM_TARGET=f"localhost:{node.address.rpartition(':')[2]}",
-        KVORUM_TLS_CA=str(node.certificates.tls().ca),
-        KVORUM_TOKEN=node.tokens["administrator"],
-    )
+    printed = await asyncio.to_thread(run, commonjs, "node main.js", **variables_of(node))
     assert printed.splitlines() == re.findall(r"console\.log.*; // (.*)", code)

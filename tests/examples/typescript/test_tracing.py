@@ -35,7 +35,8 @@ process.once("beforeExit", () => console.log(JSON.stringify(exporter.getFinished
   (span) => ({ id: span.spanContext().spanId, parent: span.parentSpanContext?.spanId,
     name: span.name, attributes: span.attributes, status: span.status }),
 ))));
-request("first").then(() => Promise.all(["a", "b", "c"].map(request))).then(() => kv.close());
+request("first").then(() => Promise.all(["a", "b", "c"].map(request)))
+  .then(() => kv.get("outside")).then(() => kv.close());
 """
 
 
@@ -60,7 +61,8 @@ async def test_each_request_has_the_spans_of_its_calls(
         timeout=DEADLINE_SECONDS,
     )
     spans = json.loads(printed)
-    requests = [span for span in spans if "parent" not in span]
+    roots = [span for span in spans if "parent" not in span]
+    requests = [span for span in roots if not span["name"].startswith("grpc.")]
     assert sorted(span["name"] for span in requests) == ["a", "b", "c", "first"]
     for request in requests:
         calls = [span for span in spans if span.get("parent") == request["id"]]

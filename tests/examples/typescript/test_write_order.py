@@ -91,7 +91,7 @@ async def test_other_keys_do_not_wait_for_a_large_value(example: Path, node: Sec
         ) == [1, None]
         revisions = [int(one) for one in await ts("(release(), writes)")]
         assert (revisions, await kv.get_value("page")) == (sorted(revisions), 199)
-        assert await ts("kv.order.newest.size") == 0
+        assert await ts("kv.space.order.newest.size") == 0
 
 
 async def test_writes_that_wait_for_the_deletion_of_a_range_have_no_number(
@@ -107,7 +107,7 @@ async def test_writes_that_wait_for_the_deletion_of_a_range_have_no_number(
             ]}),
             ...Array.from({length: 200}, (_, n) => kv.put(`a:${n}`, n)),
         ]))""")
-        assert await ts("(await kv.put('other', 1), kv.pending.size)") == 1
+        assert await ts("(await kv.put('other', 1), kv.space.pending.size)") == 1
         assert await ts("(release(), await writes, kv.deletePrefix('a:'))") == 200
 
 
@@ -140,12 +140,13 @@ async def test_additions_beyond_the_bounds_share_a_message(
 async def test_unary_writes_overlap_only_with_the_same_effect_on_their_common_keys(
     example: Path, node: SecuredNode
 ) -> None:
-    """With partitions, each write has an RPC of its own."""
+    """With partitions, a write has an RPC of its own, unless it follows another one."""
     async with both(example, node, partitions=2) as (_, ts):
         overlaps = await ts("""(async () => {
             const { Channel } = await import("../channel.js"), { attempt } = Channel.prototype;
             let [open, most] = [0, 0];
             Channel.prototype.attempt = function (...given) {
+                if (given[1].stream) return attempt.apply(this, given);
                 most = Math.max(most, ++open);
                 return attempt.apply(this, given).finally(() => open--);
             };
@@ -259,9 +260,7 @@ async def test_a_write_without_a_timeout_waits_for_its_turn(
 async def test_the_order_holds_if_the_cluster_has_forgotten_the_client(
     example: Path, node: SecuredNode
 ) -> None:
-    async with both(example, node) as (_, ts), node.store("administrator") as kv:
-        await ts("kv.put('key', 1)")
-        await kv.namespaces.drop("shop", keep_permissions=True)
-        await kv.namespaces.create("shop")
+    async with both(example, node) as (_, ts):
+        await ts("(await kv.put('key', 1), kv.space.clientId = Promise.resolve(7n))")
         writes = "Promise.all([kv.put('key', 'x'.repeat(1e5)), kv.delete('key')])"
         assert await ts(f"[(await {writes})[1], await kv.get('key')]") == [True, None]

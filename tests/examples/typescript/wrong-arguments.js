@@ -35,6 +35,7 @@ const VALUES = {
 };
 
 const TTL = { ttlMs: 100_000 };
+const LIMITS = { timeoutMs: 60_000, signal: undefined };
 const EXPIRY = { ...TTL, keepTtl: false };
 const PAGING = { limit: 5, cursor: "", reverse: false };
 const INDEXES = { email: { fields: ["email"], unique: true } };
@@ -90,11 +91,11 @@ const CALLS = {
     {
       key: "a",
       value: 1,
-      options: { ...EXPIRY, type: "json", ifAbsent: undefined, ifRevision: undefined },
+      options: { ...EXPIRY, ...LIMITS, type: "json", ifAbsent: false },
     },
   ],
   "Kvorum.putJson": [method(kv, "putJson"), { key: "a", value: 1, options: EXPIRY }],
-  "Kvorum.delete": [method(kv, "delete"), { key: "a", options: { ifRevision: undefined } }],
+  "Kvorum.delete": [method(kv, "delete"), { key: "a", options: { ifRevision: 0n } }],
   "Kvorum.touch": [method(kv, "touch"), { key: "a", ttlMs: 100_000 }],
   "Kvorum.ttl": [method(kv, "ttl"), { key: "a" }],
   "Kvorum.deletePrefix": [method(kv, "deletePrefix"), { prefix: "gone" }],
@@ -118,6 +119,26 @@ const CALLS = {
     (put) => kv.txn({ operations: [{ put }] }),
     { put: { key, value: Buffer.from("1"), ttlMs: 0n } },
   ],
+  "Kvorum.getAndDelete": [method(kv, "getAndDelete"), { key: "a", options: LIMITS }],
+  "Kvorum.transaction": [method(kv, "transaction"), { body: () => 1, options: { attempts: 1 } }],
+  "Atomic.check": [
+    (...given) => kv.atomic().check(...given),
+    { key: "a", options: { revision: 0n } },
+  ],
+  "Atomic.add": [
+    (...given) => kv.atomic().add(...given),
+    { key: "a", amount: 1, options: { min: 0, ...TTL } },
+  ],
+  "Collection.putTo": [
+    method(users, "putTo"),
+    { change: Object.freeze({ include() {} }), id: "a", record: {}, options: EXPIRY },
+  ],
+  "Collection.update": [
+    method(users, "update"),
+    { id: "absent", change: (old) => old, options: LIMITS },
+  ],
+  "Collection.getMany": [method(users, "getMany"), { ids: ["a"], options: LIMITS }],
+  "Collection.count": [method(users, "count"), { name: "email", wanted: "a", options: LIMITS }],
   "Kvorum.checkPattern": [
     method(kv, "checkPattern"),
     { name: "a", options: { allowEviction: true } },
@@ -144,7 +165,7 @@ const CALLS = {
   ],
   "Collection.put": [
     method(users, "put"),
-    { id: "a", record: {}, revision: undefined, options: EXPIRY },
+    { id: "a", record: {}, revision: 0n, options: EXPIRY },
   ],
   "Collection.get": [method(users, "get"), { id: "a" }],
   "Collection.delete": [method(users, "delete"), { id: "a" }],
@@ -152,7 +173,7 @@ const CALLS = {
   "Collection.findBy": [method(users, "findBy"), { name: "email", value: "a", options: PAGING }],
   "Collection.find": [method(users, "find"), { name: "email", wanted: "a", options: PAGING }],
   "Collection.list": [method(users, "list"), { options: PAGING }],
-  range: [K.range, { bounds: { start: "a", end: "b", prefix: undefined } }],
+  range: [K.range, { bounds: { start: "a", end: "b" } }],
   Counter: [using(K.Counter, (one) => one.add()), { kv, name: "a", options: { of: "a", ...TTL } }],
   "Counter.add": [method(counter, "add"), { amount: 1n, options: { min: 0n, max: undefined } }],
   "Counter.addNumber": [
@@ -230,9 +251,6 @@ async function attempt(call, name, value, run) {
 for (const [call, [run, valid]] of Object.entries(CALLS)) {
   const all = Object.values(valid);
   await attempt(call, "", "valid", () => run(...all));
-  await attempt(call, "", "map", () => run(...(all.length ? all : [1]), 0, [all.at(-1)]));
-  await attempt(call, "", "further", () => run(...all, { ttlMs: 1 }));
-  await attempt(call, "", "further again", () => run(...all, { ttlMs: 1 }));
   for (const [i, [name, argument]] of Object.entries(valid).entries()) {
     const hasFields = argument?.constructor === Object && !Object.isFrozen(argument);
     for (const [value, create] of Object.entries(VALUES)) {

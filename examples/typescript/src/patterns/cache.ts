@@ -12,7 +12,6 @@ import {
   positive,
   type Rest,
   required,
-  warn,
 } from "../arguments.js";
 import { outsideTransaction } from "../beside.js";
 import { type Change, include } from "../change.js";
@@ -81,6 +80,8 @@ const OPTIONS = options({
 });
 const SET = options({ ttlMs: positive, ...CALL.fields });
 
+/** Each request would repeat a warning. */
+const WARNED = new Set<string>();
 /** All Cache objects of a client share their flights, because each request may create one. */
 const FLIGHTS = new WeakMap<Kvorum, Flights>();
 
@@ -370,7 +371,9 @@ export class Cache<T> {
   }
 
   private refuse(reason: string): false {
-    warn(`the cache "${this.name}" does not store some computed values, because ${reason}`);
+    const message = `the cache "${this.name}" does not store some computed values, because ${reason}`;
+    if (!WARNED.has(message)) process.emitWarning(message);
+    WARNED.add(message);
     return false;
   }
 

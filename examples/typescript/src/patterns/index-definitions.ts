@@ -1,6 +1,5 @@
 // The definition of an index, its stored form, and the entries that follow from it.
 import { isDeepStrictEqual } from "node:util";
-import { checkOptions } from "../arguments.js";
 import { typeOf } from "../json.js";
 import { checkType, convert, convertUnchecked, type IndexType, isPlain } from "./index-types.js";
 import { distinct, type IndexValue, type Part, RFC_3339, StoredTime } from "./index-values.js";
@@ -145,7 +144,6 @@ export function isWitnessOf(index: Definition, witness: Definition): boolean {
 export function declare<T>(index: Index<T> | FieldIndex): StoredDefinition {
   const { fields, unique = false, types = [], ignoreCase, values } = index;
   if (!values) {
-    checkOptions(index, ["fields", "unique", "types", "ignoreCase"]);
     const areNames = Array.isArray(fields) && fields.every((one) => typeof one === "string");
     if (!areNames || !fields.length) throw new TypeError("an index needs an array of fields");
   }
