@@ -21,8 +21,10 @@ async def test_a_reader_is_told_the_prefixes_and_needs_no_others(tmp_path: Path)
         node.store("administrator") as writer,
     ):
         users = Collection(reader, "a", indexes=INDEXES)
-        with pytest.raises(PermissionDenied, match=r"--read a: --read collection:a$"):
-            await users.find("city", "Rome")
+        for _ in range(2):
+            with pytest.raises(PermissionDenied, match=r"--read a: --read collection:a$"):
+                await users.find("city", "Rome")
+            await admin.put_role("reader", read=["a:"])  # The index alone is not enough.
         with pytest.raises(PermissionDenied, match=r"--write a: --write collection:a$"):
             await users.create("1", {})
         await admin.put_role("reader", read=["a:", "collection:a"])

@@ -261,12 +261,14 @@ class Catalog:
         deadline: Deadline,
     ) -> str | None:
         """A new index that this program lacks, if a limit or a unique value refuses the write."""
+        dispensable = next((rule.name for rule in rules if rule.is_dispensable), None)
+        unique = [rule for rule in rules if rule.stored.is_new and rule.stored.unique]
+        new = {r.name for r in unique if not (r.is_defined and r.own and r.own.unique)}
         try:
-            self.check_limits(value.key, self.schema.entries_of(computed, kept))
+            if dispensable or new:
+                self.check_limits(value.key, self.schema.entries_of(computed, kept))
         except LimitExceeded:
-            return next((rule.name for rule in rules if rule.is_dispensable), None)
-        declared = {r.name for r in rules if r.is_defined and r.own and r.own.unique}
-        new = {rule.name for rule in rules if rule.stored.is_new} - declared
+            return dispensable
         read = partial(self.kv.list, limit=2, keys_only=True)
         for indexed in computed:
             if indexed.index in new and (one := indexed.entry).unique:
