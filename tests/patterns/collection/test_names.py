@@ -76,6 +76,25 @@ async def test_an_existing_collection_keeps_its_name_also_when_it_becomes_empty(
     assert await flags.count("mail", "a") == 1
 
 
+async def test_an_existing_collection_leaves_the_keys_of_the_pattern_alone(memory: KV) -> None:
+    await memory.put("flag:1", {"post": 7})
+    await FeatureFlags(memory).turn_on("a")
+    flag, reports = await memory.get("flag:a"), Collection[Any](memory, "flag", indexes=MAIL)
+    assert (await reports.reindex()).seen == await reports.count() == 1
+    assert [one.key async for one in reports.scan()] == [one.key for one in await reports.list()]
+    for call in (
+        reports.put("a", {}),
+        reports.put_many({"a": {}, "b": {}}),
+        reports.put_to(memory.atomic(), "a", {}),
+        reports.update("a", {"enabled": False}),
+        reports.delete("a"),
+    ):
+        with pytest.raises(InvalidArgument, match="FeatureFlags: 'flag:a' belongs to that"):
+            await call
+    await reports.delete_all()
+    assert [*await memory.list("flag:")] == [flag]
+
+
 async def test_a_plain_write_of_a_record_is_refused(memory: KV) -> None:
     await Collection(memory.namespace("default"), "user", indexes=MAIL).put(1, {"mail": "a"})
     Collection(memory, "score", indexes={"n": Index(lambda n: n)})

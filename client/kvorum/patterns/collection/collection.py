@@ -30,8 +30,8 @@ from kvorum.patterns.batch import batch_get
 from kvorum.patterns.collection import bulk
 from kvorum.patterns.collection.catalog import Catalog, nested_paths
 from kvorum.patterns.collection.indexes import Index, Schema
-from kvorum.patterns.collection.names import OWNERS, require_existing
 from kvorum.patterns.collection.query import Searches
+from kvorum.patterns.collection.records import Records
 from kvorum.patterns.collection.redefinition import naming_record
 from kvorum.patterns.collection.reindexing import (
     Difference,
@@ -133,8 +133,8 @@ class Collection(Generic[T]):
     ) -> None:
         self._kv = check_one_partition(kv, name, "the collection")
         self._schema = Schema(name, indexes or {})
-        if name in OWNERS:  # The other pattern must still be able to put its keys.
-            exists = partial(require_existing, self._kv, self._schema)
+        if self._schema.is_reserved:  # The other pattern must still be able to put its keys.
+            exists = Records(self._kv, self._schema).require_existing
             self._kv = with_precondition(self._kv, name, "the collection", exists)
         elif indexes:
             has_function = any(one.fields is None for one in indexes.values())
@@ -204,6 +204,7 @@ class Collection(Generic[T]):
                     catalog.forget(known)
             else:
                 await catalog.open(deadline, record.kind)
+        await self._records.require_own(record.key, deadline.left())
         version, computed = await catalog.prepare(record, deadline)
         key, data, entries = record.key, record.data, self._schema.entries_of(computed)
         if isinstance(atomic, Transaction):
@@ -294,6 +295,7 @@ class Collection(Generic[T]):
         async def put_all(group: builtins.list[Value]) -> None:
             atomic, deadline, revisions = self._kv.atomic(), Deadline.of(self._kv, timeout), set()
             for value in group:
+                await self._records.require_own(value.key, timeout)
                 version, computed = await self._catalog.prepare(value, deadline)
                 entries = self._schema.entries_of(computed)
                 atomic.put(value.key, value.data, ttl=ttl, index_entries=entries, type="bytes")
@@ -359,10 +361,9 @@ class Collection(Generic[T]):
         self, id: Id, *, revision: int | None = None, timeout: float | None = None
     ) -> bool:
         """Delete a record. Return whether it existed. `revision` works as in `KV.delete`."""
+        await self._records.require_own(key := self._schema.key_of_any(id), timeout)
         try:
-            return await self._kv.delete(
-                self._schema.key_of_any(id), revision=revision, timeout=timeout
-            )
+            return await self._kv.delete(key, revision=revision, timeout=timeout)
         except Conflict as error:
             raise self._conflict(id, error) from None
 
@@ -529,6 +530,10 @@ class Collection(Generic[T]):
         a write moves it to a position that the scan has already passed.
         """
         bounds = _bounds(index, value, start, end, prefix)
+        if index is None and self._schema.is_reserved:
+            async for stored in self._records.scan(page_size, reverse=reverse):
+                yield self._decode(stored)
+            return
         if index is None:
             schema, codec = self._schema, codec_of(self._type)
             pages = scan_rows(
@@ -663,6 +668,7 @@ class Collection(Generic[T]):
     ) -> int:
         """Put a record with its entries. Repeat that if the catalog has changed."""
         kept, metadata = ((), None) if old is None else (old.index_entries, old.metadata)
+        await self._records.require_own(value.key, deadline.left())
         while True:
             version, computed = await self._catalog.prepare(value, deadline, kept)
             atomic = self._kv.atomic()

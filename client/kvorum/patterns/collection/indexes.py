@@ -9,6 +9,7 @@ from kvorum import keys, limits
 from kvorum.codecs import encode_bound
 from kvorum.entry import Entry, IndexEntry
 from kvorum.errors import InvalidArgument, UniqueViolation
+from kvorum.patterns.collection.names import OWNERS, is_of_owner
 from kvorum.patterns.collection.values import (
     AFTER_NONE,
     TYPED,
@@ -110,6 +111,8 @@ class Schema:
             keys.check_name(index, "an index")
             _check_index(index, definition)
         self.indexes: Final = dict(indexes)
+        self.is_reserved: Final = name in OWNERS
+        """Whether only its value shows that a key is a record, and not one of another pattern."""
         self.prefix: Final = keys.prefix(name)
         self.catalog_key: Final = keys.build(CATALOG, name)
 
@@ -126,9 +129,10 @@ class Schema:
         Colons in ids are escaped. A key with a further colon is a record only if it is in an index
         of the collection: a program has then written it as a record, and `find` returns it.
         """
-        return keys.SEPARATOR not in entry.key.removeprefix(self.prefix) or any(
-            indexed.index.startswith(self.prefix) for indexed in entry.index_entries
-        )
+        is_longer = keys.SEPARATOR in entry.key.removeprefix(self.prefix)
+        if is_longer or (self.is_reserved and is_of_owner(self.name, entry.value)):
+            return bool(self.own(entry.index_entries))
+        return True
 
     def id_of(self, key: str) -> str:
         """The id of a record of this collection. Other keys are returned unchanged."""

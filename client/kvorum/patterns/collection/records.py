@@ -4,14 +4,17 @@ A list has both `user:1` and `user:1:profile`, whose value can have any type (`S
 """
 
 from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
 
 from kvorum import limits
 from kvorum._toolkit.rows import scan_rows
 from kvorum.entry import Entry, Page
+from kvorum.errors import Conflict, InvalidArgument, PermissionDenied
 from kvorum.kv import KV
 from kvorum.patterns.collection.indexes import Schema
+from kvorum.patterns.collection.names import OWNERS
 from kvorum.toolkit import Deadline
 
 _GROWTH: Final = 4
@@ -31,6 +34,8 @@ class Records:
         """Read a page like `KV.list`. Only the last page can be empty. `left` gives timeouts."""
         found: list[Entry[bytes]] = []
         size = limit
+        if self._schema.is_reserved:
+            options["keys_only"] = False
         while True:
             options["timeout"] = left()
             page = await self._kv.list(
@@ -47,16 +52,25 @@ class Records:
                 return replace(page, entries=tuple(found))
             cursor, size = page.cursor, min(size * _GROWTH, limits.MAX_PAGE_RECORDS)
 
+    async def pages(self, timeout: float | None, **options: Any) -> AsyncIterator[Page[bytes]]:
+        cursor, is_complete = None, False
+        while not is_complete:
+            page = await self.page(limits.DEFAULT_PAGE_RECORDS, cursor, lambda: timeout, **options)
+            yield page
+            cursor, is_complete = page.cursor, page.complete
+
     async def first_page(self, deadline: Deadline) -> Page[bytes]:
         """As many records as a call can afford to look at, at one revision."""
         return await self.page(limits.DEFAULT_PAGE_RECORDS, None, deadline.left, snapshot=True)
 
-    def scan(self, size: int) -> AsyncIterator[Entry[bytes]]:
-        entries = self._kv.scan(self._schema.prefix, page_size=size, type="bytes")
+    def scan(self, size: int, **options: Any) -> AsyncIterator[Entry[bytes]]:
+        entries = self._kv.scan(self._schema.prefix, page_size=size, type="bytes", **options)
         return (entry async for entry in entries if self._schema.is_record(entry))
 
     async def count(self, timeout: float | None) -> int:
         """The number of records at one revision. `timeout` applies to each page of keys."""
+        if self._schema.is_reserved:
+            return sum([len(page) async for page in self.pages(timeout, snapshot=True)])
         options = {"limit": limits.MAX_PAGE_RECORDS, "snapshot": True, "count_collection": True}
         pages = scan_rows(self._kv, timeout, prefix=self._schema.prefix, **options)
         return sum([rows.count async for rows in pages])
@@ -65,3 +79,25 @@ class Records:
         """Return the key of the first record, if there is one, and the revision of this read."""
         page = await self.page(1, None, deadline.left, keys_only=True, snapshot=True)
         return (page.entries[0].key if page.entries else None), page.revision
+
+    async def require_existing(self, timeout: float | None) -> None:
+        """Refuse a reserved name, unless the collection has a catalog or a record."""
+        kv, key = self._kv, self._schema.catalog_key
+        if not await kv.exists(key, timeout=timeout):
+            if not await self.page(1, None, lambda: timeout):
+                raise self._reserved("choose another name")
+            with suppress(Conflict, PermissionDenied):  # It must still exist when it is empty.
+                await kv.put(key, {}, type="json", exists=False, timeout=timeout)
+
+    async def require_own(self, key: str, timeout: float | None) -> None:
+        """With a reserved name, refuse to change a key of the other pattern."""
+        if self._schema.is_reserved:
+            entry = await self._kv.get(key, type="bytes", timeout=timeout)
+            if entry and not self._schema.is_record(entry):
+                raise self._reserved(f"{key!r} belongs to that, so rename the collection")
+
+    def _reserved(self, advice: str) -> InvalidArgument:
+        name = self._schema.name
+        return InvalidArgument(
+            f"the collection {name!r} has the same keys as {OWNERS[name][0]}: {advice}"
+        )

@@ -11,7 +11,6 @@ from dataclasses import replace
 from itertools import chain
 from typing import Any, Final
 
-from kvorum import limits
 from kvorum.codecs import Codec
 from kvorum.errors import InvalidArgument
 from kvorum.patterns.collection.catalog import Catalog
@@ -126,11 +125,7 @@ class Redefinition:
         """Return the indexes whose entries would change, apart from new ones for None."""
         rules = [self._rules[name].under(one) for name, one in indexes.items()]
         different = set[str]()
-        cursor, is_complete = None, False
-        while not is_complete:
-            page = await self._catalog.records.page(
-                limits.DEFAULT_PAGE_RECORDS, cursor, lambda: self._timeout
-            )
+        async for page in self._catalog.records.pages(self._timeout):
             for entry in page:
                 value, kept = Value(entry.key, entry.value, self._codec), entry.index_entries
                 with naming_record(self._schema, entry.key):
@@ -140,7 +135,6 @@ class Redefinition:
                     old = rule.entries_in(kept)
                     if entry_set(computed) != old and (old or not has_none(computed[0].value)):
                         different.add(rule.name)
-            cursor, is_complete = page.cursor, page.complete
         return different
 
 

@@ -1,26 +1,41 @@
-// Refuses a new collection whose records would have the keys of another pattern.
+// Separates a collection from another pattern that has the same keys.
 import type { Kvorum } from "../client.js";
 import { utf8 } from "../encoding.js";
+import type { Record as StoredRecord } from "../generated/kvorumpb/v1/command.js";
 import { catalogKey, ignoreDenial, isRecord } from "./catalog.js";
 
 const FLAG = /^(?=.*"enabled")(?=.*"percentage")(?=.*"variants")/s;
 /** For each name, what the values of the other pattern look like. */
 export const RESERVED = new Map([
   ["chunked", /"chunk_bytes"/],
-  ["chunked-write", /^/],
+  ["chunked-write", /^$/],
   ["counter", /^-?\d+$/],
   ["flag", FLAG],
   ["{flag}", FLAG],
 ]);
 
+/** Whether the key is a record, and neither a longer key nor one of the other pattern. */
+export function isOwn(name: string, record: StoredRecord): boolean {
+  const isIndexed = () => record.indexEntries.some(({ index }) => index.startsWith(`${name}:`));
+  return RESERVED.get(name)?.test(`${record.value}`) ? isIndexed() : isRecord(name, record);
+}
+
+/** Throws if a write or a delete would destroy a key of the other pattern. */
+export async function checkOwn(kv: Kvorum, name: string, key: Buffer): Promise<void> {
+  const record = RESERVED.has(name) ? await kv.get(key) : undefined;
+  if (record && !isOwn(name, record)) {
+    throw new RangeError(`"${key}" belongs to another pattern: rename the collection "${name}"`);
+  }
+}
+
 /** A collection exists if it has a catalog, or a value that the other pattern does not write. */
 export async function checkReserved(kv: Kvorum, name: string): Promise<void> {
-  const [values, key] = [RESERVED.get(name), catalogKey(name)];
-  if (!values || (await kv.get(key))) return;
+  const key = catalogKey(name);
+  if (!RESERVED.has(name) || (await kv.get(key))) return;
   let pageToken = "";
   do {
     const page = await kv.list({ prefix: utf8(`${name}:`), pageToken });
-    if (page.records.some((one) => isRecord(name, one) && !values.test(`${one.value}`))) {
+    if (page.records.some((one) => isOwn(name, one))) {
       // It must still exist when it is empty.
       await kv.put(`${key}`, {}, { ifAbsent: true }).catch(ignoreDenial);
       return;

@@ -43,8 +43,8 @@ import {
   type Transaction,
   untilCommitted,
 } from "../transaction.js";
-import { Catalog, CatalogChanged, catalogKey, isRecord } from "./catalog.js";
-import { checkReserved, RESERVED } from "./collection-names.js";
+import { Catalog, CatalogChanged, catalogKey } from "./catalog.js";
+import { checkOwn, checkReserved, isOwn, RESERVED } from "./collection-names.js";
 import { type FieldIndex, hasNull, type Index, type Indexes } from "./index-definitions.js";
 import {
   checkComparable,
@@ -231,7 +231,9 @@ export class Collection<T> {
   }
 
   async delete(id: string, ...rest: Rest<CallOptions>): Promise<void> {
-    await this.kv.within(...rest).txn({ operations: [{ delete: { key: this.keyOf(id) } }] });
+    const [kv, key] = [this.kv.within(...rest), this.keyOf(id)];
+    if (RESERVED.has(this.name)) await checkOwn(kv, this.name, key);
+    await kv.txn({ operations: [{ delete: { key } }] });
   }
 
   /** Returns the record with this value of a unique index. The value may come from a request. */
@@ -266,7 +268,7 @@ export class Collection<T> {
     const records = [];
     for (;;) {
       const found = await kv.list({ prefix: utf8(`${this.name}:`), ...page });
-      records.push(...found.records.filter((one) => isRecord(this.name, one)));
+      records.push(...found.records.filter((one) => isOwn(this.name, one)));
       const cursor = (page.pageToken = found.nextPageToken);
       const hasReachedBytes = cursor && found.records.length < page.pageSize;
       if (isWhole && (hasReachedBytes || records.length > MAX_PAGE_RECORDS)) throw tooLong();
@@ -307,6 +309,11 @@ export class Collection<T> {
       const [found, selected] = await this.search(kv, name, wanted, fields);
       await this.checkFit(kv, name, wanted, selected, found.records);
       return Number(found.count);
+    }
+    if (RESERVED.has(this.name)) {
+      let count = 0; // Only the values show which keys belong to the other pattern.
+      for await (const _ of this.scan(given[0])) count++;
+      return count;
     }
     const [kv, prefix] = [this.kv.within(given[0]), utf8(`${this.name}:`)];
     const request = { prefix, countCollection: true, snapshot: true, pageSize: MAX_PAGE_RECORDS };
@@ -352,6 +359,7 @@ export class Collection<T> {
 
   /** Gives a put its entries, and returns their version of the catalog, which is not `outdated`. */
   private async index(put: Put, record: T, outdated?: Catalog<T>): Promise<Catalog<T>> {
+    if (RESERVED.has(this.name)) await checkOwn(this.kv, this.name, put.key);
     for (let isFresh = this.catalog === outdated; ; isFresh = true) {
       const catalog = isFresh ? await this.readCatalog() : this.catalog;
       try {
