@@ -9,6 +9,7 @@ not fair, and Redis has no replicas.
 
 import asyncio
 import json
+import os
 import re
 import sys
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
@@ -199,6 +200,7 @@ async def scenario(
     rounds: options.Rounds = 3,
     scale: Scale = 1.0,
 ) -> AsyncIterator[Row]:
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # Each start would compile a checkout again.
     # A resolved path would leave the virtual environment.
     pythons = {"this": sys.executable} | ({"other": str(other.absolute())} if other else {})
     builds = {await asyncio.to_thread(check_output, (one, "-VV")) for one in pythons.values()}
