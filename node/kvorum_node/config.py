@@ -72,7 +72,7 @@ class NodeConfig(BaseModel):
 
     It is an n and a number, and can never change for a data directory. If empty, the name is read
     from the data directory. A new node then gets its name from the cluster that it joins
-    (docs/operations/members.md#automatic-joining)."""
+    (docs/reference/placement.md#automatic-joining)."""
 
     data_dir: Path = Field(examples=["/var/lib/kvorum/node"])
     """The data directory of the node.
@@ -125,7 +125,7 @@ class NodeConfig(BaseModel):
 
     These are the advertised addresses of all nodes. The first of them creates the cluster, and must
     be the same on each node. An existing cluster is joined instead
-    (docs/operations/members.md#create-the-cluster-automatically)."""
+    (docs/reference/placement.md#create-the-cluster-automatically)."""
 
     bootstrap_access_control: Switch = False
     """With --bootstrap-nodes: begin with access control enabled.
@@ -157,7 +157,7 @@ class NodeConfig(BaseModel):
     """The machine on which the node runs. Default: its host name.
 
     Two replicas of a namespace are only placed on one host if this cannot be avoided. In a
-    container, set it to the name of the machine (docs/operations/members.md#placement). In a pod,
+    container, set it to the name of the machine (docs/reference/placement.md#placement). In a pod,
     the default is the variable KUBERNETES_NODE_NAME."""
 
     zone: Annotated[str, Metavar("name")] = ""
@@ -221,7 +221,7 @@ class NodeConfig(BaseModel):
     """How often members compare their data. 0 is never.
 
     For this, each member reads its whole state. It spends at most a quarter of its time on that
-    (docs/operations/members.md#damaged-data)."""
+    (docs/operations/troubleshooting.md#silent-corruption)."""
 
     history_seconds: Seconds = Field(default=limits.DEFAULT_HISTORY_SECONDS, ge=1, le=10**9)
     """How long old revisions remain readable.

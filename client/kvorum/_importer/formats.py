@@ -174,5 +174,5 @@ def refuse_dynamodb(content: Any) -> None:
     if is_export:
         raise InvalidArgument(
             "the file is an export of DynamoDB, in which each value is an object with its type:"
-            " docs/coming-from.md explains how to write the records as lines of JSON"
+            " docs/reference/export-programs.md explains how to write the records as lines of JSON"
         )

@@ -102,7 +102,7 @@ def parse_cloudflare(content: Any, values: ValueEncoding) -> Record | None:
 
 
 def parse_deno(content: Any, values: ValueEncoding) -> Record:
-    """Read an entry of Deno KV, as the program in docs/coming-from.md writes it."""
+    """Read an entry of Deno KV, as the program in docs/reference/export-programs.md writes it."""
     content = check_object(content, '{"key": ["user", 1], "value": "alice"}')
     parts = content.get("key")
     if not isinstance(parts, list):
@@ -113,7 +113,7 @@ def parse_deno(content: Any, values: ValueEncoding) -> Record:
     if "base64" in content:
         return Record(key, read_base64(content, "base64"))
     raise InvalidArgument(
-        "field 'value' is missing: export with the program in docs/coming-from.md"
+        "field 'value' is missing: export with the program in docs/reference/export-programs.md"
     )
 
 

@@ -5,7 +5,10 @@ from typing import Final
 
 from kvorum.errors import InvalidArgument
 
-ADVICE: Final = "convert other formats to CSV or JSON, and unpack archives: see docs/coming-from.md"
+ADVICE: Final = (
+    "convert other formats to CSV or JSON, and unpack archives: see"
+    " docs/reference/export-programs.md"
+)
 
 _WORKBOOKS: Final = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
 _FENCE: Final = re.compile(r"^(```|~~~)[\w ]*\r?$", re.MULTILINE)

@@ -97,7 +97,7 @@ class DiskMonitor:
         hung = f"the disk of {name} hangs: an fsync takes {HANG_SECONDS:g} s or longer"
         damaged = (
             f"{name} could not read a part of its data. Keep its data directory, which may have the"
-            " only copy, and see docs/operations/members.md#damaged-data"
+            " only copy, and see docs/operations/troubleshooting.md#damaged-data"
         )
         for kind, is_present, message in (
             ("slow_disk", disk.is_slow and not disk.hangs, slow),

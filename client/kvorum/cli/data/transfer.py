@@ -307,7 +307,7 @@ def _print_notes(reader: Reader, repeated: int, existing: Existing) -> None:
     if reader.format is Format.DENO and not reader.is_array:
         notes.append(
             "the file may be incomplete: nothing marks its end, and JSON.stringify stops at a"
-            " BigInt. The program in docs/coming-from.md exports all values"
+            " BigInt. The program in docs/reference/export-programs.md exports all values"
         )
     if reader.is_partial:
         notes.append("the file contains only a part of the records: export the rest, too")

@@ -1,5 +1,5 @@
 # The nodes of the overlay prod create their cluster themselves, with access control, instead of
-# init.sh. docs/operations/members.md#automatic-joining explains when they do that.
+# init.sh. docs/reference/placement.md#automatic-joining explains when they do that.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 
