@@ -81,7 +81,7 @@ async def start_store(
         return Store(kind, python)
     if kind == "kvorum":  # The command line is the same in all versions.
         command, where = (python, "-m", "kvorum", "cluster"), ("--dir", stores.new_directory(stack))
-        stack.callback(check_output, (*command, "down", *where, "--json"))
+        stack.callback(check_output, (*command, "down", *where))
         starting = (*command, "up", *where, "--base-port", "0", "--json")
         up = json.loads(await asyncio.to_thread(check_output, starting))
         return Store(kind, python, up["target"], [node["pid"] for node in up["nodes"]])
