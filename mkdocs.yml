@@ -167,6 +167,7 @@ nav:
           - reference/partitions.md
           - reference/job-failures.md
           - reference/placement.md
+          - reference/apply.md
           - reference/disk-space.md
           - reference/restores.md
           - reference/export-programs.md

@@ -120,7 +120,11 @@ def test_the_links_of_messages_lead_to_a_section() -> None:
 
 @pytest.mark.slow
 def test_the_links_of_the_previous_release_lead_to_a_section(tmp_path: Path) -> None:
+    """If a section has moved, its former page must link to it."""
     links = links_in(releases.extract(releases.PREVIOUS, tmp_path, *PRODUCT))
+    moved = ("automatic-joining", "create-the-cluster-automatically", "damaged-data", "placement")
+    members = (DOCS / "operations/members.md").read_text("utf-8")
+    links -= {f"operations/members.md#{one}" for one in moved if f".md#{one})" in members}
     assert [link for link in links if not exists(link)] == []
 
 
@@ -133,10 +137,6 @@ def test_the_links_of_the_previous_release_lead_to_a_section(tmp_path: Path) -> 
         ("other-languages.md", "retryThrottling"),
         ("other-languages.md", "MaxReceiveMessageSize"),
         ("operations/members.md", "kvorum member set-address"),
-        ("operations/members.md#automatic-joining", "until it finds a cluster with a leader"),
-        ("operations/members.md#create-the-cluster-automatically", "--bootstrap-snapshot"),
-        ("operations/members.md#damaged-data", "verify_interval_seconds"),
-        ("operations/members.md#placement", "`host` and `zone`"),
         ("operations/upgrades.md#keep-a-rollback-possible", "max_feature_level"),
     ],
 )
