@@ -52,6 +52,7 @@ WITHOUT_PROGRAMS = {
     *("docs/console.md", "docs/etcd.md", "docs/other-languages.md", "docs/patterns/protocol.md"),
     *("docs/glossary.md", "docs/faq.md", "docs/changelog.md", "docs/writing-a-client.md"),
     "docs/java.md",  # tests/e2e/connections/test_java.py runs its code
+    "docs/node-js.md",  # tests/examples/typescript runs its code
     "docs/django.md",  # tests/e2e/local/test_install.py runs its files
     *(
         page
@@ -329,9 +330,9 @@ MILLISECONDS = {"s": 1000, "days": 24 * 3600 * 1000, "years": 366 * 24 * 3600 * 
 UNITS = {"": 1, "bytes": 1, "KiB": limits.KIB, "MiB": limits.MIB}
 
 
-@pytest.mark.parametrize("page", ["docs/limits.md", "docs/etcd.md"])
-def test_the_limits_are_those_of_the_code(page: str) -> None:
+def test_the_limits_are_those_of_the_code() -> None:
     """Each row of the table contains the name of the constant."""
+    page = "docs/limits.md"
     rows = re.findall(r"\| ([\d,]+) ?(\w*) \| `([A-Z_]+)` \|$", (ROOT / page).read_text(), re.M)
     assert len(rows) == len(re.findall(r"`[A-Z_]+` \|$", (ROOT / page).read_text(), re.M)) > 0
     for number, unit, name in rows:

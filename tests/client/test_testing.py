@@ -50,7 +50,7 @@ def test_stores_are_empty_and_the_tests_of_the_manual_pass(
     suite.makepyfile(test_manual="\n".join(blocks_of("docs/testing.md")))
     result = suite.runpytest_subprocess(f"--kvorum-target={target}")
     refused = 0 if target == "memory" else 4  # These tests move the time.
-    result.assert_outcomes(passed=3 + 9 - refused, failed=refused)
+    result.assert_outcomes(passed=3 + 8 - refused, failed=refused)
 
 
 @pytest.mark.slow

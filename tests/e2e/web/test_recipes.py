@@ -34,7 +34,7 @@ async def test_fastapi_knows_the_flags_in_its_first_request(
         await FeatureFlags(kv).turn_on("sale")
     monkeypatch.setenv("KVORUM_TARGET", str(tmp_path))
     monkeypatch.setenv("KVORUM_HELPER", "0")
-    names = application_of("docs/integrations.md", 1)
+    names = application_of("docs/integrations.md", 0)
     async with names["lifespan"](None), client_of(names["app"]) as client:
         assert (await client.get("/account")).json() == [None, True]
 
@@ -42,7 +42,7 @@ async def test_fastapi_knows_the_flags_in_its_first_request(
 async def test_fastapi_waits_once_in_an_outage(monkeypatch: pytest.MonkeyPatch) -> None:
     with unreachable_target() as target:
         monkeypatch.setenv("KVORUM_TARGET", target)
-        names = application_of("docs/integrations.md", 1)
+        names = application_of("docs/integrations.md", 0)
         async with names["lifespan"](None), client_of(names["app"]) as client:
             for _ in range(3):
                 assert (await client.get("/account")).json() == [None, False]
