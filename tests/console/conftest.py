@@ -22,7 +22,7 @@ from tests.conformance import stores
 from tests.conformance.combinations import Combination
 from tests.conformance.servers import Servers
 from tests.support.folders import shared_by_folder
-from tests.support.web.consoles import GuardedCluster, guarded_cluster, web_client
+from tests.support.web.consoles import GuardedCluster, console_of, guarded_cluster, web_client
 
 if TYPE_CHECKING:
     from playwright.async_api import Browser
@@ -103,13 +103,19 @@ async def browser() -> "AsyncIterator[Browser]":
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def visit(browser: "Browser", guarded: GuardedCluster) -> "AsyncIterator[Visit]":
-    """`await visit("/keys", user="reader", read_only=True)` starts a console and opens a page."""
+    """`await visit("/keys", user="reader", read_only=True)` starts a console and opens a page.
+
+    With `kv`, the console shows this store instead of the cluster.
+    """
     from tests.support.web.browser import DESKTOP, Tab  # noqa: PLC0415 - playwright is optional
 
     tabs: list[Tab] = []
 
-    async def open_tab(path: str, user: str = "administrator", **options: Any) -> Tab:
-        address = await stack.enter_async_context(guarded.console(user, **options))
+    async def open_tab(
+        path: str, user: str = "administrator", kv: KV | None = None, **options: Any
+    ) -> Tab:
+        console = guarded.console(user, **options) if kv is None else console_of(kv, **options)
+        address = await stack.enter_async_context(console)
         context = await browser.new_context(base_url=address.origin, viewport=DESKTOP)
         stack.push_async_callback(context.close)
         tab = Tab(await context.new_page(), address.origin)

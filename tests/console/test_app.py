@@ -23,6 +23,7 @@ from tests.support.web.consoles import HTML, web_client
         ("GET", errors.PermissionDenied(HTML), 403, "No permission"),
         ("GET", errors.InvalidArgument(HTML), 400, "not possible"),
         ("POST", errors.DeadlineExceeded(HTML, maybe_applied=True), 503, "may have been applied"),
+        ("POST", errors.NoLeader(HTML), 503, "Nothing was changed"),
         ("POST", errors.QuotaExceeded(HTML), 507, "is full"),
     ],
 )

@@ -55,7 +55,7 @@ async def test_sessions_and_tokens_are_not_shown(web: httpx.AsyncClient, memory:
     await memory.put(f"cache::1:django.contrib.sessions.cache{cookie}", "private")
     await memory.put("reset-token:ann", "private")
     _, rows = await following(web, 0)
-    assert "(hidden)" in rows
+    assert "(hidden, because " in rows
     assert "private" not in rows
     assert cookie not in rows
 

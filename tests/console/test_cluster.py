@@ -66,6 +66,14 @@ async def test_the_page_shows_lag_versions_disk_alarms_and_warnings(memory: KV) 
         assert expected in text
 
 
+async def test_a_node_that_answers_only_the_console_is_cut_off(memory: KV) -> None:
+    members = [Member(name=f"n{n}", address=f"h:{n}", active=n < 3) for n in (1, 2, 3)]
+    monitor = monitor_of([status("n1", LEADER, members=members), status("n2"), status("n3")])
+    async with web_client(memory, monitor=monitor) as web:
+        page = (await web.get("/")).text
+    assert (re.findall(r"(\w+) is cut off", page), "Degraded" in page) == (["n3"], True)
+
+
 def test_the_banner_follows_the_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     led, leaderless = [status("n1", LEADER), status("n2")], [DEAD, status("n2")]
     assert monitor_of(led).banner is None

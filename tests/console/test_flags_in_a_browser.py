@@ -65,4 +65,5 @@ async def test_a_reader_sees_only_its_prefix_and_changes_nothing(visit: Visit, s
     await expect(page.locator("#answer")).to_contain_text("The attributes match")
     await expect(page.locator("[name=percentage]")).to_be_disabled()
     await expect(page.locator("form[method=post] button")).to_have_count(0)
+    await expect(page.get_by_role("heading", name="Rules read-only")).to_be_visible()
     await tab.check("flag-read-only")

@@ -32,8 +32,9 @@ async def test_the_links_of_the_pages_lead_to_each_key(site: httpx.AsyncClient, 
     found = links(first, r"/record\?") + links(second, r"/record\?")
     assert found == [f"/record?key=a:%5Cxff{number:03}" for number in range(130)]
     assert "Next page" not in second.text
+    assert f'rel="prev" href="{first.url.raw_path.decode()}"' in second.text
     assert ">129<" in (await site.get(found[-1])).text
-    searched = await site.get("/keys", params={"prefix": r"a:\xff12"})
+    searched = await site.get("/keys", params={"prefix": r"a:\xff12 "})
     assert links(searched, r"/record\?") == found[120:]
 
 
@@ -167,6 +168,35 @@ async def test_the_indexes_of_a_collection_follow_each_write(
     newest = hidden_fields(await site.get(history), "/record/restore")[0]
     assert "Restored" in (await site.post("/record/restore", data=newest)).text
     assert len(await kv.list(index="{user}:size")) == 2
+
+
+async def test_none_is_a_ttl(web: httpx.AsyncClient, memory: KV) -> None:
+    await web.post("/record/new", data={"key": "a", "value": "1", "format": "JSON", "ttl": "none"})
+    assert (await memory.get("a")).expires_at is None
+
+
+async def test_a_deleted_key_leads_to_its_history(web: httpx.AsyncClient, memory: KV) -> None:
+    await memory.put("a:10", 1)
+    revision = await memory.put("a:1", 1)
+    for page in (
+        await web.post("/record/delete", data={"key": "a:1", "revision": revision}),
+        await web.get("/keys?prefix=a:1"),
+        await web.get("/changes/following", params={"since": revision}),
+    ):
+        assert links(page, "/record/history") == ["/record/history?key=a:1"]
+
+
+async def test_an_expired_record_needs_a_new_ttl(site: httpx.AsyncClient, kv: KV) -> None:
+    await kv.put("a", 1, ttl=0.001)
+    while await kv.exists("a"):
+        await kv.put("b", 1)
+    history = await site.get("/record/history?key=a")
+    assert 'name="ttl"' in history.text
+    form = hidden_fields(history, "/record/restore")[0]
+    for refused in (await site.post("/record/restore", data=form), await save(site, 0, "2")):
+        assert (refused.status_code, "needs a new TTL" in refused.text) == (400, True)
+    await site.post("/record/restore", data=form | {"ttl": "1h"})
+    assert 3000 < await kv.ttl("a") <= 3600
 
 
 async def test_a_lease_that_is_not_restored_is_named(site: httpx.AsyncClient, kv: KV) -> None:

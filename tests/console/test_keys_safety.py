@@ -1,6 +1,7 @@
 """Counts, searches and changes of keys: no form changes more than its page has shown."""
 
 import asyncio
+import html
 import re
 from pathlib import Path
 
@@ -10,7 +11,7 @@ import pytest
 import kvorum.console
 from kvorum import KV
 from kvorum.console.records import deletion, listing
-from kvorum.patterns import Lock, Queue
+from kvorum.patterns import Lock, Queue, SessionStore
 from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.web.consoles import hidden_fields, links
 
@@ -42,7 +43,9 @@ async def test_a_search_is_bounded_and_continues(
     while following:
         page = await site.get(following[0])
         found, pages = found + links(page, r"/record\?"), pages + 1
-        following = links(page, r'/keys\?[^"]*from=')
+        following = [
+            html.unescape(one) for one in re.findall('rel="next" href="([^"]+)', page.text)
+        ]
         assert not links(page, "/keys/delete")
     assert found == [f"/record?key={name}" for name in names[::3]]
     assert pages > 1
@@ -83,6 +86,21 @@ async def test_the_keys_of_patterns_are_not_changed(site: httpx.AsyncClient, kv:
                 answer = await site.post(f"/record/{action}", data=form | {"ttl": "1s"})
                 assert (answer.status_code, "would damage" in answer.text) == (400, True)
         assert (await kv.list(type="bytes")).entries == before
+
+
+async def test_a_session_can_be_ended_but_not_written(web: httpx.AsyncClient, memory: KV) -> None:
+    sessions = SessionStore(memory, name="login", ttl=600, lifetime=6000)
+    token = await sessions.rotate((await sessions.create("ann", data={"a": 1}))[0])
+    entries = await memory.list(type="bytes")
+    await memory.put("login:0123456789abcdef:data", "similar, but without a TTL")
+    assert "/record/edit" in (await web.get("/record?key=login:0123456789abcdef:data&reveal")).text
+    asked = await web.get("/keys/delete?prefix=login:")
+    await web.post("/keys/delete", data=hidden_fields(asked, "/keys/delete")[0])
+    for entry in entries:
+        form = NEW | {"key": entry.key, "revision": 0, "restored": entry.revision, "ttl": "1h"}
+        for action in ("new", "edit", "restore"):
+            assert "would damage" in (await web.post(f"/record/{action}", data=form)).text
+    assert (await sessions.get(token), len(await memory.list())) == (None, 0)
 
 
 async def test_a_ttl_is_changed_only_as_it_was_shown(site: httpx.AsyncClient, kv: KV) -> None:

@@ -2,12 +2,14 @@
 
 import html
 import re
+from unittest.mock import Mock
 
 import httpx
 import pytest
 
 from kvorum import KV
 from kvorum.console.pages import queues
+from kvorum.errors import NoLeader
 from kvorum.patterns import Queue
 from tests.support.client.jobs import fail, take
 from tests.support.web.consoles import hidden_fields, links, web_client
@@ -111,7 +113,30 @@ async def test_the_list_hides_tokens_in_addresses(web: httpx.AsyncClient, memory
     listed = (await web.get("/queues/jobs?name=mails&state=dead")).text
     assert all(part in listed for part in ("token=•••", "api_key=•••"))
     assert "in-the-" not in listed
-    assert "in-the-error" in (await web.get(f"/queues/job?name=mails&id={job}")).text
+    hidden = await web.get(f"/queues/job?name=mails&id={job}")
+    assert "in-the-" not in hidden.text
+    revealed = (await web.get(links(hidden, r'/queues/job[^"]*reveal')[0])).text
+    assert all(part in revealed for part in ("in-the-value", "in-the-error"))
+
+
+async def test_a_job_says_what_its_page_leaves_out(web: httpx.AsyncClient, memory: KV) -> None:
+    queue = Queue(memory, "invitations")
+    job = await queue.put({"user": 7})
+    async with await take(queue, max_attempts=1):
+        raise OSError("first\nsecond" + "x" * 600)
+    for address in ("jobs?name=invitations&state=dead", f"job?name=invitations&id={job}"):
+        page = html.unescape((await web.get(f"/queues/{address}")).text)
+        assert '(hidden, because the name contains "invitation")' in page
+    stored = (await queue.get(job)).errors[0]
+    assert f"{stored}… (cut at {len(stored)} characters)" in page
+
+
+async def test_an_error_says_that_some_dead_jobs_may_be_retried(
+    web: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Queue, "retry_dead", Mock(side_effect=NoLeader("no leader")))
+    page = await web.post("/queues/retry-dead", data={"name": "mails", "state": "dead"})
+    assert "A part of the change may have been applied" in page.text
 
 
 async def test_forms_change_only_the_dead_jobs_that_were_shown(

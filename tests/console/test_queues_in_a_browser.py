@@ -51,7 +51,7 @@ async def test_an_administrator_follows_retries_and_deletes_jobs(visit: Visit, s
     await expect(page.get_by_text("ConnectionError: the server has refused ann")).to_be_visible()
     await tab.check("queue-dead")
 
-    notice = page.locator("main > .notice")
+    notice = page.locator("#messages")
     await page.get_by_role("button", name=f"Retry the job {dead[0]}").press("Enter")
     await expect(notice).to_contain_text("waits for a worker again")
     await tab.confirm(f"Delete the job {dead[1]}", "Delete")
@@ -81,7 +81,7 @@ async def test_names_values_and_errors_stay_text(visit: Visit, store: KV) -> Non
     await expect(page.locator("pre")).to_have_text([HTML, error, traceback])
     await tab.check("queue-job")
     await page.get_by_role("button", name="Retry").click()
-    await expect(page.locator("main > .notice")).to_contain_text("waits for a worker again")
+    await expect(page.locator("#messages")).to_contain_text("waits for a worker again")
 
 
 async def test_a_user_who_may_read_one_queue(

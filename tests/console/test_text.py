@@ -63,16 +63,29 @@ def test_a_cookie_in_a_key_is_neither_in_its_label_nor_in_its_address(
     assert text.label(key, skip=len(prefix)) == f"{cookie[:4]}•••"
     assert cookie[4:12] not in text.address(key)
     assert text.parse(text.address(key)) == key.encode()
-    assert text.preview(key, b'"ann"') == text.HIDDEN
+    assert text.preview(key, b'"ann"').startswith("(hidden, because ")
 
 
 @pytest.mark.parametrize("name", ["session", "login"])
 async def test_the_records_of_a_session_store_have_no_preview(memory: KV, name: str) -> None:
-    await SessionStore(memory, ttl=60, name=name).create("ann", data={"cart": ["pen"]})
-    entries = await memory.list(type="bytes")
-    previews = {text.preview(entry.key, entry.value) for entry in entries}
-    assert text.HIDDEN in previews
-    assert not any("ann" in preview or "pen" in preview for preview in previews)
+    sessions = SessionStore(memory, ttl=600, lifetime=6000, name=name)
+    token, session = await sessions.create("ann", data={"cart": ["pen"]})
+    await sessions.rotate(token)
+    for entry in await memory.list(type="bytes"):
+        assert text.preview(entry.key, entry.value).startswith("(hidden, because ")
+        assert session.id not in text.label(entry.key)
+
+
+@pytest.mark.parametrize("time", ["2027-01-01T10", "week-2027-01-04", "20270101T100000.000000Z"])
+def test_a_date_in_a_key_is_no_secret(time: str) -> None:
+    assert text.label(f"sessions_per_day:{time}") == f"sessions_per_day:{time}"
+
+
+@pytest.mark.parametrize("before", ["api_key=", "f(x, token=", "{'password': ", r"\"secret\":"])
+def test_a_list_and_a_page_hide_the_same_text(before: str) -> None:
+    error = f"{before}hunter2"
+    assert text.until_secret(error) == text.lines(error, reveal=False) == f"{before}•••"
+    assert text.secret_in("", error.encode()).startswith("the name of a field contains")
 
 
 def test_a_preview_is_one_short_line_without_secrets() -> None:

@@ -19,6 +19,8 @@ Rules of this package:
 - It uses only the public API, with the credentials of the user who has started it.
 - A GET request changes no data. The gate relies on this to enforce `--read-only`.
 - A form changes only what its page has shown. Otherwise it stops, and says what has changed.
+- A page refreshes itself, or shows the time at which it was read.
+- What a list hides, the page of the record or the job hides too, until a click.
 - Text from the store is never markup. Templates escape it, and do not use the filter `safe`.
 - Templates have no inline scripts or styles, because the content security policy forbids them.
 """

@@ -90,11 +90,8 @@ async def _error_page(request: Request, error: Exception) -> Response:
         return PlainTextResponse(title, status)
     if request.method != "POST" and isinstance(error, errors.CrossPartition):
         return await namespaces.choose_partition(request)
-    if request.method == "POST" and isinstance(error, errors.KvorumError):
-        # A form can make several calls, so an error does not prove that nothing was changed.
-        advice = (
-            "The change may have been applied. Check this first." if error.maybe_applied else ""
-        )
+    if request.method == "POST" and not isinstance(error, HTTPException):
+        advice = _outcome(request, error) + ("" if status == 503 else f" {advice}")
     return render(
         request,
         "error.html",
@@ -105,6 +102,15 @@ async def _error_page(request: Request, error: Exception) -> Response:
         detail=for_pages(error) if isinstance(error, errors.KvorumError) else "",
         advice=advice,
     )
+
+
+def _outcome(request: Request, error: Exception) -> str:
+    """Say whether a form that has failed has changed data."""
+    if getattr(request.state, "has_steps", False):
+        return "A part of the change may have been applied. Check this first."
+    if isinstance(error, errors.KvorumError) and not error.maybe_applied:
+        return "Nothing was changed."
+    return "The change may have been applied. Check this first."
 
 
 def _classify(error: Exception) -> tuple[int, str, str]:

@@ -18,7 +18,9 @@ Every form that posts therefore includes namespace_field.html, and `form_of` che
 from collections import deque
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Any, Final, Literal
+from datetime import UTC, datetime
+from functools import partial
+from typing import Any, Final, Literal, NamedTuple
 from urllib.parse import quote, urlencode
 
 import jinja2
@@ -59,6 +61,19 @@ CURRENT_NAMESPACE_ID: Final = ContextVar("namespace_id", default=0)
 """The ID that this name had before the request has read anything. 0 for `default`."""
 
 
+class Link(NamedTuple):
+    text: str
+    address: str
+
+
+class Message(NamedTuple):
+    """The result of a form."""
+
+    tone: Tone
+    text: str
+    link: Link | None
+
+
 @dataclass(frozen=True, slots=True)
 class Console:
     """The state that all pages share. A request gets a copy with its `kv` and `namespace`."""
@@ -69,8 +84,10 @@ class Console:
     monitor: Monitor | None = None
     """None if the store is not a cluster."""
     read_only: bool = False
-    messages: deque[tuple[Tone, str]] = field(default_factory=lambda: deque(maxlen=5))
+    messages: deque[Message] = field(default_factory=lambda: deque(maxlen=5))
     """The results of forms, until the next page shows them. A console has only one user."""
+    previous_pages: dict[str, str] = field(default_factory=dict)
+    """For the address of a page of a list, that of the page which has offered it as the next."""
     namespace: str = DEFAULT
     """The namespace or partition of `kv`."""
     namespaces: NamespaceList = field(default_factory=NamespaceList)
@@ -134,6 +151,11 @@ async def read_form(request: Request) -> Form:
     return Form(bytes(body))
 
 
+def begin_steps(request: Request) -> None:
+    """Note that this form needs several writes, so that an error does not say that it had none."""
+    request.state.has_steps = True
+
+
 def is_of_earlier_namespace(form: Form) -> bool:
     current = str(CURRENT_NAMESPACE_ID.get())
     return bool(form.get("namespace_id", current) != current)
@@ -171,10 +193,12 @@ def render(request: Request, template: str, /, *, status: int = 200, **values: A
     return HTMLResponse(page.encode(errors="backslashreplace"), status)
 
 
-def redirect(request: Request, address: str, message: str = "", tone: Tone = "good") -> Response:
+def redirect(
+    request: Request, address: str, message: str = "", tone: Tone = "good", link: Link | None = None
+) -> Response:
     """Answer a POST: lead to the page at `address`, which shows the message once."""
     if message:
-        console_of(request).messages.append((tone, message))
+        console_of(request).messages.append(Message(tone, message, link))
     return RedirectResponse(address, 303)
 
 
@@ -187,5 +211,9 @@ TEMPLATES: Final = jinja2.Environment(
 )
 TEMPLATES.filters.update(formats.FILTERS | text.FILTERS)
 TEMPLATES.globals.update(
-    url=url, url_in=url_in, navigation=NAVIGATION, namespace_id=CURRENT_NAMESPACE_ID.get
+    url=url,
+    url_in=url_in,
+    navigation=NAVIGATION,
+    namespace_id=CURRENT_NAMESPACE_ID.get,
+    now=partial(datetime.now, UTC),
 )

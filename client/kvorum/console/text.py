@@ -32,8 +32,6 @@ from kvorum.errors import InvalidArgument
 
 LABEL_CHARACTERS: Final = 200
 PREVIEW_CHARACTERS: Final = 120
-HIDDEN: Final = "(hidden)"
-"""The preview of a session or a token."""
 
 _NAMED: Final = {"\\": "\\\\", "\n": "\\n", "\r": "\\r", "\t": "\\t"}
 _UNNAMED: Final = {written: character for character, written in _NAMED.items()}
@@ -56,21 +54,25 @@ direction of text, and bytes that are not UTF-8."""
 
 _WORDS: Final = "session|token|secret|passw(?:or)?d|credential|api[-_]?key|invitation|invite(?!d)"
 _SECRET_KEY: Final = re.compile(
-    rf"(?i:{_WORDS})"
-    r"|^[^:]+:(?=[\w-]{16}:(?:data$|life:))"  # a `SessionStore` with any name
+    rf"(?P<word>(?i:{_WORDS}))"
+    # a `SessionStore` with any name
+    r"|^[^:]+:(?=[\w-]{16}:(?:(?:data|end|refreshed|tokens)$|life:))"
+    r"|^[^:]+:retired:(?=(?:[\w-]{16}|[0-9a-f]{64})$)"
     r"|:(?=[\w-]{43}$)",  # Flask-Session with any prefix
     re.ASCII,
 )
 _DJANGO_SESSION: Final = re.compile(r"django\.contrib\.sessions\.cache(?:d_db)?(\w{8,})", re.ASCII)
 _RANDOM: Final = re.compile(r"[\w+=-]{12,}", re.ASCII)
 """As short as a code that people pass on, such as `token_urlsafe(9)`."""
-_SECRET_NAME: Final = rf"(?i:[\w-]*(?:{_WORDS})[\w-]*)"
+_DATE: Final = re.compile(r"\d{4}-\d\d-\d\d(?:T[\d-]*Z?)?|20\d{6}T\d+Z?")
 _SECRET_VALUE: Final = re.compile(
-    rf'"{_SECRET_NAME}"\s*:\s*'  # a field of JSON
-    rf"|[?&]{_SECRET_NAME}="  # a parameter of an address
+    # a field of JSON or of a dict, or a parameter of an address or a call
+    rf"""(?P<word>(?i:{_WORDS}))[\w-]{{0,64}}(?:\\?["']\s*:\s*|=)"""
     r"|kvorum_[0-9a-f]{12}_"  # the ID of a token of kvorum
 )
 """What precedes a secret in a value."""
+_SEARCHED_BYTES: Final = 256 * 1024
+"""No page shows more of one value."""
 _SHOWN_OF_SECRET: Final = 4
 _MAX_REFERENCES: Final = 20_000
 
@@ -131,21 +133,40 @@ def parse_name(text: str) -> str:
     return decode_key(parse(text))
 
 
-def is_secret(key: Key) -> bool:
-    """Whether the key seems to belong to a session or a token. Lists hide the values of these."""
-    return _SECRET_KEY.search(_as_text(key)) is not None
+def secret_name(key: Key) -> str:
+    """Say why a key or a queue seems to have a secret value, or return ""."""
+    if (found := _SECRET_KEY.search(_as_text(key))) is None:
+        return ""
+    return f'the name contains "{found["word"]}"' if found["word"] else "it seems to be a session"
 
 
-def preview(key: Key, value: bytes, *, characters: int = PREVIEW_CHARACTERS) -> str:
-    """Return one short line about the value of a key, for a list. It contains no secrets."""
-    if is_secret(key):
-        return HIDDEN
+def secret_in(*values: bytes | str) -> str:
+    """Say why one of the values seems to contain a secret, or return ""."""
+    for value in values:
+        start = value[:_SEARCHED_BYTES]
+        if found := _SECRET_VALUE.search(start if isinstance(start, str) else decode_key(start)):
+            word = found["word"]
+            return f'the name of a field contains "{word}"' if word else "it has a token of kvorum"
+    return ""
+
+
+def hidden(reason: str) -> str:
+    """Return what a list shows instead of a secret."""
+    return f"(hidden, because {reason})"
+
+
+def preview(
+    key: Key, value: bytes, *, characters: int = PREVIEW_CHARACTERS, reveal: bool = False
+) -> str:
+    """Return one short line about the value of a key, by default without secrets."""
+    if not reveal and (reason := secret_name(key)):
+        return hidden(reason)
     if not value:
         return "(empty)"
     text = decode_key(value[: 4 * characters + 4])[: characters + 1]
     if re.search("[\0\udc80-\udcff]", text):
         return f"({binary_kind(value)}, {formats.size(len(value))})"
-    return until_secret(text, characters=characters)
+    return (one_line if reveal else until_secret)(text, characters=characters)
 
 
 def until_secret(text: str, *, characters: int = PREVIEW_CHARACTERS) -> str:
@@ -156,11 +177,16 @@ def until_secret(text: str, *, characters: int = PREVIEW_CHARACTERS) -> str:
     return f"{one_line(text[: secret.end()], characters=characters)}•••"
 
 
+def lines(text: str, *, reveal: bool) -> str:
+    """Return an error or a traceback with its line breaks, by default up to the first secret."""
+    if not reveal and (secret := _SECRET_VALUE.search(text)):
+        text = f"{text[: secret.end()]}•••"
+    return _visible(text.replace("\r\n", "\n"))
+
+
 def one_line(text: str, *, characters: int = PREVIEW_CHARACTERS) -> str:
     """Return the beginning of any text from the store, such as an error, on one line."""
-    start = re.sub(r"\r?\n\s*|\t", " ", text[:characters])
-    # JSON can contain halves of surrogate pairs, which a page cannot be encoded with.
-    shown = re.sub(f"{UNSAFE.pattern}|[\ud800-\udfff]", lambda found: escape(found[0]), start)
+    shown = _visible(re.sub(r"\r?\n\s*|\t", " ", text[:characters]))
     return shown if len(text) <= characters else f"{shown}…"
 
 
@@ -173,6 +199,11 @@ def binary_kind(value: bytes) -> str:
 def escape(characters: str) -> str:
     """Return the escape of each character."""
     return "".join(map(_escape, characters))
+
+
+def _visible(text: str) -> str:
+    # JSON can contain halves of surrogate pairs, which a page cannot be encoded with.
+    return re.sub(f"{UNSAFE.pattern}|[\ud800-\udfff]", lambda found: escape(found[0]), text)
 
 
 def _escape(character: str) -> str:
@@ -230,9 +261,9 @@ def _secret_spans(text: str) -> list[tuple[int, int]]:
     marker = _SECRET_KEY.search(text)
     if marker is None:
         return []
-    # Long names consist of small letters. Random text also has digits or capitals.
+    # Long names consist of small letters and dates. Random text has other digits, or capitals.
     runs = _RANDOM.finditer(text, marker.end())
-    return [run.span() for run in runs if re.search("[0-9A-Z]", run[0])]
+    return [run.span() for run in runs if re.search("[0-9A-Z]", _DATE.sub("", run[0]))]
 
 
 def _refer(secret: str) -> str:
@@ -246,5 +277,5 @@ def _refer(secret: str) -> str:
 
 FILTERS: Final[dict[str, Callable[..., str]]] = {
     function.__name__: function
-    for function in (show, label, address, preview, until_secret, one_line)
+    for function in (show, label, address, preview, until_secret, lines, one_line)
 }

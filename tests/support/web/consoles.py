@@ -4,7 +4,7 @@ import asyncio
 import html
 import re
 from collections.abc import AsyncIterator
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -51,6 +51,11 @@ async def web_client(kv: KV, **options: Any) -> AsyncIterator[httpx.AsyncClient]
         yield client
 
 
+def console_of(kv: KV, **options: Any) -> AbstractAsyncContextManager[Address]:
+    """Run a console for a store without nodes."""
+    return serving(Console(kv, "memory:", **options), listen("127.0.0.1", 0), "127.0.0.1")
+
+
 def links(page: httpx.Response, path: str) -> list[str]:
     """The links that begin with the regular expression `path`, without their namespace."""
     found = re.findall(rf'href="(?:/ns/[\w-]+)?({path}[^"]*)"', page.text)
@@ -71,8 +76,8 @@ class GuardedCluster:
     local: LocalCluster
 
     @classmethod
-    async def start(cls, local: LocalCluster) -> Self:
-        await local.up(nodes=3, base_port=0, flags=create_certificates(local.directory))
+    async def start(cls, local: LocalCluster, *flags: str) -> Self:
+        await local.up(nodes=3, base_port=0, flags=[*create_certificates(local.directory), *flags])
         cluster = cls(local)
         await cluster.add_user("administrator", administrator=True)
         await cluster.add_user("reader", read=[READABLE])
@@ -126,8 +131,8 @@ class GuardedCluster:
                 yield address
 
 
-def guarded_cluster(resources: ExitStack) -> GuardedCluster:
+def guarded_cluster(resources: ExitStack, *flags: str) -> GuardedCluster:
     """Start a cluster that ends with the resources."""
     local = LocalCluster(Path(resources.enter_context(TemporaryDirectory())) / "cluster")
     resources.callback(end, local)
-    return asyncio.run(GuardedCluster.start(local))
+    return asyncio.run(GuardedCluster.start(local, *flags))

@@ -10,6 +10,7 @@ from starlette.requests import Request
 from kvorum.codecs import Key, encode_key
 from kvorum.console import text
 from kvorum.console.context import console_of, url
+from kvorum.json_lines.fields import read_ttl
 from kvorum.toolkit import partition_of
 
 SEPARATORS: Final = b":/"
@@ -42,7 +43,18 @@ def trail(key: bytes, separators: bytes = SEPARATORS, by: str = "") -> list[tupl
 
 def key_in(fields: QueryParams) -> bytes:
     """Return the parameter `key`. Raises `InvalidArgument` if it is not a key."""
-    return encode_key(text.parse(fields.get("key", "")))
+    return encode_key(bytes_in(fields, "key"))
+
+
+def bytes_in(fields: QueryParams, name: str) -> bytes:
+    """Return a key or a part of one. Blanks at its ends count only if they are escaped."""
+    return text.parse(fields.get(name, "").strip())
+
+
+def ttl_in(fields: QueryParams) -> float | None:
+    """Return the parameter `ttl` in seconds. None if it is absent, empty or "none"."""
+    given = fields.get("ttl", "").strip()
+    return None if given.lower() == "none" else read_ttl({"TTL": given}, "TTL")
 
 
 def number_in(fields: QueryParams, name: str) -> int:

@@ -9,6 +9,8 @@ their time. Each request reads them from the history with a short watch. Therefo
 - Nothing is collected for a paused or hidden tab.
 - A request that fails is repeated with the same revision, so a failover leaves no gap.
 
+After the button Back, the page reads the changes since it was first opened.
+
 If the page cannot show all changes, a row at the place of the gap says so.
 """
 
@@ -28,8 +30,8 @@ from starlette.routing import Route
 
 from kvorum import KV, Change
 from kvorum.console import text
-from kvorum.console.context import NAMESPACE_REPLACED, console_of, render
-from kvorum.console.pages.addresses import foreign_partition, revisions_in
+from kvorum.console.context import CURRENT_NAMESPACE_ID, NAMESPACE_REPLACED, console_of, render
+from kvorum.console.pages.addresses import foreign_partition, number_in, revisions_in
 from kvorum.errors import Compacted, InvalidArgument, PermissionDenied
 from kvorum.limits import MIB
 
@@ -130,7 +132,7 @@ class Batch:
 
 
 async def show(request: Request) -> Response:
-    given = request.query_params.get("prefix", "")
+    given = request.query_params.get("prefix", "").strip()
     page = partial(render, request, "changes.html", prefix=given)
     try:
         prefix = text.parse(given)
@@ -148,7 +150,9 @@ async def following(request: Request) -> Response:
     since = revisions_in(request.query_params, "since")
     newest = await _newest_revisions(partitions, prefix)
     missed = []
-    if len(since) != len(partitions):
+    # The revisions of a new namespace with the same name repeat. 0 is an unknown ID.
+    ids = {number_in(request.query_params, "namespace_id"), CURRENT_NAMESPACE_ID.get()} - {0}
+    if len(since) != len(partitions) or len(ids) > 1:
         since, missed = newest, [NAMESPACE_REPLACED]
     batches = [
         Batch(kv, number, len(partitions), since[number], newest[number], revision=since[number])

@@ -41,13 +41,17 @@ async def show(request: Request) -> Response:
         page = await console.kv.list(limit=1, keys_only=True)
         return render(request, "embedded.html", revision=page.revision)
     reading, view = monitor.reading, monitor.survey.best
+    members = {member.name: member for member in view.members} if view else {}
+    # In a network partition, the console can reach nodes that the leader does not reach.
+    inactive = {name for name, member in members.items() if reading.leader and not member.active}
     return render(
         request,
         "cluster.html",
         reading=reading,
         view=view,
         user=monitor.caller,
-        members={member.name: member for member in view.members} if view else {},
+        members=members,
+        cut_off=[status.name for status in reading.answers if status.name in inactive],
         node_status=node_status,
         transfers=transfers,
         calls=chart(monitor.history, _calls_per_second),

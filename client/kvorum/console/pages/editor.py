@@ -24,14 +24,19 @@ from kvorum.console.context import (
     render,
     url_in,
 )
-from kvorum.console.pages.addresses import key_in, number_in, record_url, require_writable, trail
+from kvorum.console.pages.addresses import (
+    key_in,
+    number_in,
+    record_url,
+    require_writable,
+    trail,
+    ttl_in,
+)
 from kvorum.console.pages.guards import home_if_foreign, require_home, require_ordinary
 from kvorum.console.records import values, versions
 from kvorum.console.records.differences import compare
 from kvorum.console.records.values import Format
 from kvorum.errors import Conflict, InvalidArgument, KvorumError
-from kvorum.json_lines.fields import read_ttl
-from kvorum.patterns.collection import Catalogs
 
 
 async def new(request: Request) -> Response:
@@ -47,12 +52,12 @@ async def create(request: Request) -> Response:
         problem = f"Nothing was saved. {NAMESPACE_REPLACED}"
         return _form(request, "record_new.html", form, 409, problem=problem)
     try:
-        key, ttl = key_in(form), read_ttl({"ttl": form["ttl"].strip()})
-        require_ordinary(key)
+        key, ttl = key_in(form), ttl_in(form)
+        require_ordinary(key, None, ttl)
         home = "" if "foreign" in form else await home_if_foreign(request, key)
         kv = console_of(request).kv
-        await Catalogs(kv.namespace(home) if home else kv).put(
-            key, _value(form), ttl=ttl, exists=False
+        await versions.put(
+            kv.namespace(home) if home else kv, key, _value(form), ttl=ttl, exists=False
         )
     except Conflict:
         problem = "This key exists already. Choose another key, or edit the existing record."
@@ -90,7 +95,7 @@ async def save(request: Request) -> Response:
         typed = {name: form[name] for name in ("key", "value", "format")}
         return _form(request, "record_new.html", {**typed, "ttl": ""}, 400, problem=_problem(error))
     try:
-        value = _value(form)
+        value, ttl = _value(form), ttl_in(form)
         while True:
             current = await kv.get(key, type="bytes")
             if current is not None and current.value == value:
@@ -98,15 +103,17 @@ async def save(request: Request) -> Response:
             if revision != (current.revision if current else 0) or is_of_earlier_namespace(form):
                 return await _show_conflict(request, key, form, current)
             like = current or await versions.read_version(kv, key)
-            require_ordinary(key, like)
+            require_ordinary(key, like, ttl)
             if current is None:
                 await require_home(request, key, form)
             lost = ""
             try:
                 if like is None:
-                    await Catalogs(kv).put(key, value, exists=False)
+                    await versions.put(kv, key, value, ttl=ttl, exists=False)
+                elif current is None:
+                    lost = await recreate(request, like, value, form)
                 else:
-                    lost = await versions.replace(kv, like, value, revision=revision)
+                    await versions.replace(kv, like, value, revision=revision)
             except Conflict:
                 continue  # the next read finds the other revision
             message = f"The value was saved.{lost}"
@@ -115,6 +122,13 @@ async def save(request: Request) -> Response:
         # The next form has the ID of the new namespace, and no record has the revision 0.
         fields = {**form, "revision": 0} if is_of_earlier_namespace(form) else form
         return _edit_form(request, key, fields, 400, problem=_problem(error))
+
+
+async def recreate(request: Request, like: Entry[bytes], value: bytes, form: Form) -> str:
+    """Create a deleted record again: with the TTL of the form, or else with its old expiry time."""
+    kv, has_ttl = console_of(request).kv, form.get("ttl", "").strip()
+    ttl = ttl_in(form) if has_ttl else await versions.remaining_ttl(kv, like)
+    return await versions.recreate(kv, like, value, ttl=ttl)
 
 
 async def _show_conflict(

@@ -78,9 +78,9 @@ async def switch(request: Request) -> Response:
         message = "The flag was not switched, because another client has changed it."
         return redirect(request, back, message, "warn")
     state = f"on for {flag_text.audience(flag)}" if enabled else "off. Its rules are kept"
-    if "search" in form:
+    if "list" in form:
         whole = console_of(request).namespace.partition("/")[0] if "whole" in form else ""
-        back = _link(request, "/flags", namespace=whole, search=form["search"])
+        back = _link(request, "/flags", namespace=whole)
     return redirect(request, back, text.one_line(f"{text.show(name)} is {state}.", characters=300))
 
 
@@ -193,11 +193,17 @@ def _render(request: Request, template: str, **values: Any) -> Response:
     return render(request, template, prefix=_prefix(request), link=link, words=flag_text, **values)
 
 
-def _link(request: Request, path: str, name: str = "", namespace: str = "", **query: str) -> str:
-    """Return the address of a page about flags, by default in the namespace of the request."""
+def _link(request: Request, path: str, name: str = "", namespace: str = "") -> str:
+    """Return the address of a page about flags, by default in the namespace of the request.
+
+    Each address keeps the search, so that the user returns to the same list.
+    """
     prefix, address = _prefix(request), partial(url_in, namespace) if namespace else url
     return address(
-        path, prefix="" if prefix == DEFAULT_PREFIX else prefix, name=text.show(name), **query
+        path,
+        prefix="" if prefix == DEFAULT_PREFIX else prefix,
+        name=text.show(name),
+        search=request.query_params.get("search", "").strip(),
     )
 
 

@@ -5,14 +5,25 @@ from starlette.requests import Request
 from kvorum import Entry
 from kvorum.console import text
 from kvorum.console.context import Form, console_of
-from kvorum.console.records.pattern_keys import pattern_of
+from kvorum.console.records.pattern_keys import Pattern, pattern_of, protector_of
 from kvorum.errors import InvalidArgument
 from kvorum.toolkit import partition_of
 
 
-def require_ordinary(key: bytes, like: Entry[bytes] | None = None) -> None:
-    """Raise `InvalidArgument` for the key of a pattern. `like` is its record, if it has one."""
-    if pattern := pattern_of(key, expires=like is not None and like.expires_at is not None):
+def require_ordinary(key: bytes, like: Entry[bytes] | None, ttl: float | None = None) -> None:
+    """Raise `InvalidArgument` for a write to the key of a pattern.
+
+    `like` is its record, if it has or had one. `ttl` is the TTL that the write would set.
+    """
+    _refuse(pattern_of(key, expires=bool(ttl or (like and like.expires_at))))
+
+
+def require_deletable(entry: Entry[bytes]) -> None:
+    _refuse(protector_of(entry))
+
+
+def _refuse(pattern: Pattern | None) -> None:
+    if pattern:
         raise InvalidArgument(
             f"this key is a part of the {pattern.kind} {text.label(pattern.name)}, and a change of"
             " one part would damage it"

@@ -1,29 +1,32 @@
-"""The page "Keys": the tree, the search, and the export of a prefix."""
+"""The page "Keys": the tree, the searches, and the export of a prefix."""
 
 import asyncio
 import re
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
-from typing import Final
+from functools import partial
+from typing import Final, NamedTuple
 
 from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
 from kvorum import KV, limits
+from kvorum.codecs import encode_key
 from kvorum.console import text
-from kvorum.console.context import console_of, render
+from kvorum.console.context import REFRESH_HEADER, console_of, render, url
 from kvorum.console.pages import prefix_deletion
 from kvorum.console.pages.addresses import (
     SEPARATORS,
     attachment,
+    bytes_in,
     folder_of,
     foreign_partition,
     trail,
 )
-from kvorum.console.records import listing
+from kvorum.console.records import indexes, listing
 from kvorum.console.records.listing import Count, Row
-from kvorum.errors import PermissionDenied, ResultTooLarge
+from kvorum.errors import InvalidArgument, PermissionDenied, ResultTooLarge
 from kvorum.json_lines import records
 from kvorum.json_lines.export import Export
 
@@ -34,12 +37,23 @@ _PREVIEW_BYTES: Final = limits.MAX_RESULT_BYTES
 """After values of this size, a page reads no further partition."""
 _NOT_LOADED: Final = "(not loaded: this page has large values)"
 _MAX_SUGGESTED_ROLES: Final = 4
+_REMEMBERED_PAGES: Final = 1_000
+
+
+class _Pages(NamedTuple):
+    """The addresses of the other pages of a list, or ""."""
+
+    first: str
+    previous: str
+    next: str
 
 
 async def show(request: Request) -> Response:
     query = request.query_params
+    if "index" in query:
+        return await _find(request)
     by = query.get("by", "") if query.get("by") in SPLITS else ""
-    prefix, part = text.parse(query.get("prefix", "")), text.parse(query.get("part", ""))
+    prefix, part = bytes_in(query, "prefix"), bytes_in(query, "part")
     folder = folder_of(prefix, SPLITS[by])
     # `from` does not repeat the folder, because two long keys would not fit into an address.
     start = folder + text.parse(query["from"]) if "from" in query else b""
@@ -59,6 +73,9 @@ async def show(request: Request) -> Response:
         for path in [path for path, count in counts.items() if not count.is_exact]:
             counts[path] = await listing.count_keys(partitions, path)
     previews, is_cheap = await _previews(partitions, found.rows)
+    following = text.address(found.following, skip=len(folder)) if found.following else None
+    has_key = any(row.path == prefix for row in found.rows)
+    is_refresh = REFRESH_HEADER in request.headers  # It does not replace the forms.
     return render(
         request,
         "keys.html",
@@ -78,6 +95,63 @@ async def show(request: Request) -> Response:
         is_live=not part and "count" not in query,
         interval=len(partitions) // 2 + sum(count.keys for count in counts.values()) // 1_000,
         is_first_page=not start,
+        may_be_deleted=prefix != folder and not start and not has_key,
+        indexes={} if is_refresh else await indexes.indexes_of(console_of(request).kv, prefix),
+        pages=_pages(request, following, prefix=text.address(prefix), by=by, part=text.show(part)),
+    )
+
+
+async def _find(request: Request) -> Response:
+    """The records of a collection that have a value in an index."""
+    query, kv = request.query_params, console_of(request).kv
+    prefix, name = bytes_in(query, "prefix"), text.parse_name(query["index"])
+    known = await indexes.indexes_of(kv, prefix)
+    page = partial(
+        render, request, "keys_found.html", prefix=prefix, trail=trail(prefix), indexes=known
+    )
+    if (index := known.get(name)) is None:
+        return page(status=404, problem="the collection has no such index, or you may not read it")
+    typed, match = query.get("value", ""), query.get("match", "")
+    try:
+        found = await indexes.search(
+            kv, index, typed, is_beginning=match == "beginning", cursor=query.get("from", "")
+        )
+    except InvalidArgument as error:
+        return page(status=400, problem=str(error))
+    rows = [Row(encode_key(entry.key), entry, (0,)) for entry in found.entries]
+    previews, _ = await _previews([kv.partition(name)], rows)
+    secret = indexes.hidden(index)
+    values = (
+        text.hidden(secret) if secret else indexes.show(index, entry.index_value or "")
+        for entry in found.entries
+    )
+    search = {"prefix": text.address(prefix), "index": query["index"], "match": match}
+    return page(
+        problem="",
+        index=index,
+        entries=list(
+            zip(found.entries, values, (previews[row.path, 0] for row in rows), strict=True)
+        ),
+        pages=_pages(request, found.cursor, **search, value=typed),
+    )
+
+
+def _pages(request: Request, following: str | None, **search: str) -> _Pages:
+    """Return the other pages of a search. `following` is the parameter `from` of the next one.
+
+    The tree and the searches read only forwards, so the console remembers the way back.
+    """
+    previous = console_of(request).previous_pages
+    first, here, after = (
+        url("/keys", **search, **{"from": start})
+        for start in (None, request.query_params.get("from"), following)
+    )
+    if following:
+        previous[after] = here
+        if len(previous) > _REMEMBERED_PAGES:
+            del previous[next(iter(previous))]
+    return _Pages(
+        first if here != first else "", previous.get(here, ""), after if following else ""
     )
 
 
@@ -92,10 +166,9 @@ async def _previews(
     size = 0
     for number, kv in enumerate(partitions):
         keys = [row.path for row in rows if row.entry is not None and number in row.partitions]
-        previews |= {
-            (key, number): text.HIDDEN if text.is_secret(key) else _NOT_LOADED for key in keys
-        }
-        wanted = [key for key in keys if not text.is_secret(key)]
+        wanted = [key for key in keys if not text.secret_name(key)]
+        previews |= {(key, number): text.hidden(text.secret_name(key)) for key in keys}
+        previews |= {(key, number): _NOT_LOADED for key in wanted}
         if not wanted or size >= _PREVIEW_BYTES:
             continue
         atomic = kv.atomic()

@@ -50,7 +50,7 @@ def _kind(request: Request) -> LineKind:
 
 
 def _text(request: Request, parameter: str) -> str:
-    return text.parse_name(request.query_params.get(parameter, ""))
+    return text.parse_name(request.query_params.get(parameter, "").strip())
 
 
 routes = [Route("/locks", show_all), Route("/locks/line", show_line)]

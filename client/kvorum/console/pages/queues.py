@@ -13,7 +13,7 @@ from starlette.routing import Route
 
 from kvorum import KV, limits
 from kvorum.console import text
-from kvorum.console.context import Form, console_of, form_of, redirect, render, url
+from kvorum.console.context import Form, begin_steps, console_of, form_of, redirect, render, url
 from kvorum.console.formats import counted
 from kvorum.console.pages.addresses import number_in
 from kvorum.errors import Conflict, PermissionDenied, UniqueViolation
@@ -23,6 +23,8 @@ from kvorum.patterns.places import count_jobs, find_queues
 PAGE_QUEUES: Final = 50
 PAGE_JOBS: Final = 25
 
+_STORED_ERROR_CHARACTERS: Final = 500
+"""A queue cuts longer errors."""
 _STATES: Final[tuple[JobState, ...]] = get_args(JobState)
 _COUNTED_PER_SECOND: Final = 5_000
 _READ_BYTES_PER_SECOND: Final = limits.MIB
@@ -84,8 +86,24 @@ async def show_job(request: Request) -> Response:
     name = text.parse_name(query.get("name", ""))
     job = await Queue(kv, name).get(text.parse_name(query.get("id", "")))
     interval = _interval([], [] if job is None else [job])
-    status = 404 if job is None else 200
-    return render(request, "queue_job.html", status=status, name=name, job=job, interval=interval)
+    secret = ""
+    if job is not None:
+        secret = text.secret_name(f"{name} {job.key or ''}") or text.secret_in(
+            job.data, *job.errors, job.traceback or ""
+        )
+    return render(
+        request,
+        "queue_job.html",
+        status=404 if job is None else 200,
+        name=name,
+        job=job,
+        interval=interval,
+        cursor=query.get("cursor"),
+        search=query.get("search", ""),
+        reveal="reveal" in query,
+        secret=secret,
+        error_characters=_STORED_ERROR_CHARACTERS,
+    )
 
 
 async def retry(request: Request) -> Response:
@@ -126,6 +144,7 @@ async def delete(request: Request) -> Response:
 
 async def retry_dead(request: Request) -> Response:
     queue, form, back = await _read_form(request)
+    begin_steps(request)
     result = await queue.retry_dead(until=number_in(form, "revision"))
     message = f"Retried {counted(result.retried, 'dead job')}."
     if result.refused:
@@ -135,6 +154,7 @@ async def retry_dead(request: Request) -> Response:
 
 async def delete_dead(request: Request) -> Response:
     queue, form, back = await _read_form(request)
+    begin_steps(request)
     deleted = await queue.delete_dead(until=number_in(form, "revision"))
     message = f"Deleted {counted(deleted, 'dead job')}."
     if left := (await queue.statistics()).dead:
@@ -146,12 +166,18 @@ async def _read_form(request: Request) -> tuple[Queue[Any], Form, str]:
     """Return the queue, the form, and the address of the list to return to."""
     form = await form_of(request)
     queue = Queue(console_of(request).kv, text.parse_name(form["name"]))
-    back = url("/queues/jobs", name=form["name"], state=form["state"], cursor=form.get("cursor"))
-    return queue, form, back
+    return queue, form, url("/queues/jobs", name=form["name"], state=form["state"], **_place(form))
+
+
+def _place(form: Form) -> dict[str, str]:
+    """Return the page and the search of the list from which a form comes."""
+    return {name: form.get(name, "") for name in ("cursor", "search")}
 
 
 def _show_change(request: Request, form: Form, job: str) -> Response:
-    address = url("/queues/job", name=form["name"], id=text.address(job))
+    address = url(
+        "/queues/job", name=form["name"], id=text.address(job), state=form["state"], **_place(form)
+    )
     return redirect(request, address, "Nothing was done, because the job has changed.", "warn")
 
 

@@ -2,7 +2,8 @@
 
 import asyncio
 from contextlib import suppress
-from typing import Any
+from typing import Any, Final
+from urllib.parse import urlsplit
 
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
@@ -10,9 +11,8 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from kvorum import Entry
-from kvorum.codecs import encode_key
 from kvorum.console import formats, text
-from kvorum.console.context import console_of, form_of, redirect, render, url
+from kvorum.console.context import Link, console_of, form_of, redirect, render, url
 from kvorum.console.pages import editor
 from kvorum.console.pages.addresses import (
     attachment,
@@ -22,12 +22,21 @@ from kvorum.console.pages.addresses import (
     number_in,
     record_url,
     trail,
+    ttl_in,
 )
-from kvorum.console.pages.guards import home_if_foreign, require_home, require_ordinary
-from kvorum.console.records import values, versions
+from kvorum.console.pages.guards import (
+    home_if_foreign,
+    require_deletable,
+    require_home,
+    require_ordinary,
+)
+from kvorum.console.records import indexes, values, versions
 from kvorum.console.records.pattern_keys import pattern_of
 from kvorum.errors import Conflict, InvalidArgument
-from kvorum.json_lines.fields import read_ttl
+from kvorum.patterns.collection import StoredIndex
+
+_OVERLAP_BYTES: Final = 1024
+"""A secret at the beginning of a part of a value can have its name in the part before."""
 
 
 async def show(request: Request) -> Response:
@@ -38,31 +47,46 @@ async def show(request: Request) -> Response:
         frame = await _frame(request, key, expires=False)
         return render(request, "record_absent.html", status=404, **frame)
     offset = number_in(query, "offset")
+    display = await asyncio.to_thread(values.display, entry.value, query.get("view"), offset)
+    known = await indexes.indexes_of(kv, key) if entry.index_entries else {}
+    indexed = [(known.get(one.index) or StoredIndex(one.index), one) for one in entry.index_entries]
+    shown = entry.value[max(display.offset - _OVERLAP_BYTES, 0) :]
+    secret = await asyncio.to_thread(text.secret_in, entry.value, shown, entry.metadata)
+    secret = secret or next(filter(None, (indexes.hidden(index) for index, _ in indexed)), "")
     return render(
         request,
         "record.html",
         entry=entry,
         ttl=entry.expires_at and await kv.ttl(key),
-        display=await asyncio.to_thread(values.display, entry.value, query.get("view"), offset),
+        display=display,
+        indexed=[(one, indexes.show(index, str(one.value))) for index, one in indexed],
+        back=query.get("back") or _query_of_list(request),
         metadata=values.display(entry.metadata) if entry.metadata else None,
         is_editable=len(entry.value) <= values.MAX_EDITED_BYTES,
         expiry=_expiry(entry),
-        **await _frame(request, key, expires=entry.expires_at is not None),
+        **await _frame(request, key, expires=entry.expires_at is not None, secret=secret),
     )
 
 
-async def _frame(request: Request, key: bytes, *, expires: bool) -> dict[str, Any]:
-    """What record_frame.html needs. A session or a token is shown only if the user asks for it."""
+async def _frame(
+    request: Request, key: bytes, *, expires: bool, secret: str = ""
+) -> dict[str, Any]:
+    """What record_frame.html needs. A secret is shown only if the user asks for it."""
     reveal = "1" if "reveal" in request.query_params else ""
-    is_hidden = text.is_secret(key) and not reveal
     return {
         "key": key,
         "trail": trail(key),
         "reveal": reveal,
-        "is_hidden": is_hidden,
+        "why_hidden": "" if reveal else text.secret_name(key) or secret,
         "pattern": pattern_of(key, expires=expires),
         "home": await home_if_foreign(request, key),
     }
+
+
+def _query_of_list(request: Request) -> str:
+    """Return the search and the page of the list of keys from which the user has come, or ""."""
+    came_from = urlsplit(request.headers.get("referer", ""))
+    return came_from.query if came_from.path == url("/keys") else ""
 
 
 def _expiry(entry: Entry[bytes]) -> str:
@@ -82,23 +106,26 @@ async def download(request: Request) -> Response:
 async def delete(request: Request) -> Response:
     form = await form_of(request)
     key, kv = key_in(form), console_of(request).kv
-    require_ordinary(key, await kv.get(key, type="bytes"))
+    if entry := await kv.get(key, type="bytes"):
+        require_deletable(entry)
     try:
         await kv.delete(key, revision=number_in(form, "revision"))
     except Conflict:
         message = "The record was not deleted, because it has changed in the meantime."
         return redirect(request, record_url(key), message, "warn")
-    return redirect(request, keys_url(folder_of(key)), f"Deleted {text.label(key)}.")
+    back = f"{url('/keys')}?{form['back']}" if form.get("back") else keys_url(folder_of(key))
+    link = Link("Open its history", url("/record/history", key=text.address(key)))
+    return redirect(request, back, f"Deleted {text.label(key)}.", link=link)
 
 
 async def change_ttl(request: Request) -> Response:
     """Set the TTL, or remove it if the form has none. The revision stays the same."""
     form, kv = await form_of(request), console_of(request).kv
-    key, ttl = key_in(form), read_ttl({"TTL": form.get("ttl", "").strip()}, "TTL")
-    if ttl is None and "ttl" in form:
-        raise InvalidArgument("the TTL is empty: write a duration such as 90s, 5m or 7d")
+    key, ttl = key_in(form), ttl_in(form)
+    if "ttl" in form and not form["ttl"].strip():
+        raise InvalidArgument("the TTL is empty: write a duration such as 90s, 5m or 7d, or none")
     entry = await kv.get(key, type="bytes")
-    require_ordinary(key, entry)
+    require_ordinary(key, entry, ttl)
     # The store cannot check an expiry time, and the revision does not tell that it has changed.
     if entry is not None and _expiry(entry) == form["expiry"]:
         atomic = kv.atomic().check(key, revision=number_in(form, "revision"))
@@ -114,16 +141,18 @@ async def history(request: Request) -> Response:
     key, kv = key_in(request.query_params), console_of(request).kv
     at = number_in(request.query_params, "at") or None
     # This revision is read first, so that a restore cannot replace a value that was not shown.
-    first = (await kv.partition(key).list(key, limit=1, keys_only=True)).entries
-    exists = bool(first) and encode_key(first[0].key) == key
+    current, store_time = await versions.read_head(kv, key)
     found = await versions.read_versions(kv, key, at)
+    expires = any(version.expires_at for version in found)
+    secret = next((version.secret for version in found if version.secret), "")
     return render(
         request,
         "record_history.html",
-        current=first[0].revision if exists else 0,
+        current=current,
+        store_time=store_time,
         versions=found,
         at=at,
-        **await _frame(request, key, expires=any(version.has_ttl for version in found)),
+        **await _frame(request, key, expires=expires, secret=secret),
     )
 
 
@@ -133,14 +162,14 @@ async def restore(request: Request) -> Response:
     back = url("/record/history", key=text.address(key))
     old = await versions.read_version(kv, key, number_in(form, "at") or None)
     if old is not None and old.revision == number_in(form, "restored"):
-        require_ordinary(key, old)
-        if not (revision := number_in(form, "revision")):
-            await require_home(request, key, form)
-        try:
-            lost = await versions.replace(kv, old, old.value, revision=revision)
-        except Conflict:
-            pass
-        else:
+        require_ordinary(key, old, ttl_in(form))
+        lost = ""
+        with suppress(Conflict):
+            if revision := number_in(form, "revision"):
+                await versions.replace(kv, old, old.value, revision=revision)
+            else:
+                await require_home(request, key, form)
+                lost = await editor.recreate(request, old, old.value, form)
             message = f"Restored revision {old.revision}.{lost}"
             return redirect(request, record_url(key), message, "warn" if lost else "good")
     message = "Nothing was restored, because the record or its history has changed in the meantime."

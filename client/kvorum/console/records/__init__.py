@@ -2,6 +2,7 @@
 
 tree.py          lists one level of the tree of keys
 listing.py       merges the levels of all partitions, counts folders, and searches keys
+indexes.py       searches the indexes of a collection, and shows their values
 deletion.py      deletes the keys of a prefix that have not changed since the confirmation
 pattern_keys.py  recognizes the keys that belong to queues, locks and other patterns
 values.py        converts a value to the text of a page or a form, and back

@@ -2,7 +2,7 @@
 
 A `Plan` has the revision of each partition. Keys that were written after it are kept, so a prefix
 that is in use can be deleted without losing anything that the user has not seen. The keys of
-patterns are kept too.
+patterns are kept too, except those of sessions.
 """
 
 from collections import Counter
@@ -10,9 +10,9 @@ from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from kvorum import KV, Entry, limits
+from kvorum import KV, limits
 from kvorum.codecs import encode_key
-from kvorum.console.records.pattern_keys import Pattern, pattern_of
+from kvorum.console.records.pattern_keys import Pattern, protector_of
 from kvorum.errors import Conflict
 
 BATCH_RECORDS: Final = 500
@@ -42,7 +42,7 @@ async def plan(partitions: Sequence[KV], prefix: bytes) -> Plan:
                 found.revisions.append(page.revision)
             deleted = []
             for entry in page:
-                if pattern := _pattern(entry):
+                if pattern := protector_of(entry):
                     found.kept[number, replace(pattern, job="")] += 1
                 elif entry.revision <= found.revisions[number]:
                     deleted.append(entry.key)
@@ -62,7 +62,7 @@ async def delete(kv: KV, prefix: bytes, revision: int) -> AsyncIterator[tuple[in
     cursor, is_complete = None, False
     while not is_complete:
         page = await kv.list(prefix, limit=BATCH_RECORDS, cursor=cursor, keys_only=True)
-        ordinary = [entry for entry in page if not _pattern(entry)]
+        ordinary = [entry for entry in page if not protector_of(entry)]
         confirmed = [entry for entry in ordinary if entry.revision <= revision]
         atomic = kv.atomic()
         for entry in confirmed:
@@ -74,7 +74,3 @@ async def delete(kv: KV, prefix: bytes, revision: int) -> AsyncIterator[tuple[in
             continue  # Each conflict takes a key out of the confirmed ones, so this ends.
         yield len(confirmed), len(ordinary) - len(confirmed)
         cursor, is_complete = page.cursor, page.complete
-
-
-def _pattern(entry: Entry[None]) -> Pattern | None:
-    return pattern_of(entry.key, expires=entry.expires_at is not None)

@@ -9,9 +9,14 @@ const byId = (id) => document.getElementById(id);
 const rows = document.querySelector("#list tbody");
 const address = new URL(byId("changes").dataset.address, location.href);
 
-// The table has received all changes up to this revision, or a row about a gap. For several
-// partitions, it is a list with commas.
-let revision = byId("changes").dataset.revision;
+// After Back, the list begins again where it has begun before.
+const isBack = performance.getEntriesByType("navigation")[0]?.type === "back_forward";
+const start = (isBack && history.state) || { ...byId("changes").dataset };
+history.replaceState(start, "");
+
+// The table has received all changes up to this revision of this namespace, or a row about a gap.
+// For several partitions, it is a list with commas.
+let { revision, namespace } = start;
 let count = 0;
 let isPaused = false;
 
@@ -40,6 +45,7 @@ function showProgress(behind) {
 async function follow() {
   if (isPaused) return;
   address.searchParams.set("since", revision);
+  address.searchParams.set("namespace_id", namespace);
   const { page } = await load(address);
   if (isPaused) return; // the same changes are loaded again after the pause
   const fresh = page?.getElementById("following");
@@ -49,6 +55,7 @@ async function follow() {
     return;
   }
   revision = fresh.dataset.revision;
+  if (fresh.dataset.namespace !== "0") namespace = fresh.dataset.namespace;
   count += Number(fresh.dataset.count);
   rows.prepend(...fresh.children);
   for (const row of [...rows.children].slice(MAX_ROWS)) row.remove();

@@ -2,10 +2,12 @@
 //
 //   data-live       on an element with an id: its contents follow the server. The value can be the
 //                   address to load, by default that of the page. Give rows an id too.
-//   data-paused     on or around such an element: it is not refreshed.
 //   data-interval   inside such an element: the seconds between refreshes, if they are expensive.
 //   data-confirm    on a form: the question to ask before it is sent.
-//   data-draft      on a form with autocomplete="off": the button Back restores what was typed.
+//   data-draft      on a form with autocomplete="off": what was typed survives Back and errors. A
+//                   value names the draft, if the form is the same at several addresses.
+//   data-repeated   on an empty row of such a form: it is copied if a draft has more rows.
+//   data-submit     on a menu: a choice sends its form.
 //   data-retry      on any element: the page is loaded again when the server can deliver it.
 //   data-back       on a button: it leads to the previous page.
 
@@ -30,7 +32,7 @@ export async function load(address) {
   }
 }
 
-/** Make `old` equal to `fresh`. Nodes are kept, and with them the focus and the scroll position. */
+/** Make `old` equal to `fresh`. Nodes are kept, and with them the focus and selected text. */
 export function morph(old, fresh) {
   if (old.nodeType !== Node.ELEMENT_NODE) {
     if (old.nodeValue !== fresh.nodeValue) old.nodeValue = fresh.nodeValue;
@@ -76,14 +78,8 @@ export async function repeat(work, interval = INTERVAL_MS) {
   }
 }
 
-function isBusy(part) {
-  const selection = getSelection();
-  return (
-    part.closest("[data-paused]") ||
-    document.querySelector("dialog[open]") ||
-    (!selection.isCollapsed && selection.containsNode(part, true))
-  );
-}
+// A form must stay as it was when its question was asked.
+const isAsking = () => document.querySelector("dialog[open]");
 
 const refreshedAt = new WeakMap();
 
@@ -101,13 +97,13 @@ async function refreshParts() {
   for (const part of document.querySelectorAll("[data-live]")) {
     // The answer to a form has no address from which it could be loaded again.
     const address = part.dataset.live || (document.body.dataset.method === "GET" && location.href);
-    if (!address || isBusy(part) || isTooEarly(part)) continue;
+    if (!address || isAsking() || isTooEarly(part)) continue;
     if (!pages.has(address)) pages.set(address, await load(address));
     const { status, page } = pages.get(address);
     const fresh = page?.getElementById(part.id);
     if (fresh) refreshedAt.set(part, performance.now());
-    if (fresh && !isBusy(part)) morphChildren(part, fresh);
-    if (!fresh && status >= 402) failure = page.querySelector("h1")?.textContent ?? "Error";
+    if (fresh && !isAsking()) morphChildren(part, fresh);
+    if (!fresh && status >= 400) failure = page.querySelector("h1")?.textContent ?? "Error";
     part.classList.toggle("stale", !fresh);
   }
   refreshFailure = failure;
@@ -156,41 +152,91 @@ function confirmFirst(event) {
   dialog.showModal();
 }
 
+// The second click of a double click can hit a dialog, or another row of the next page.
+function ignoreSecondClick(event) {
+  if (event.detail < 2 || !event.target.closest("button, a:not([rel])")) return;
+  event.preventDefault();
+  event.stopImmediatePropagation();
+}
+
+// The forms whose answer has not arrived. The user can stop the request, so the wait is limited.
+const sending = new Set();
+
+function sendOnce(event) {
+  const form = event.target;
+  if (event.defaultPrevented || form.getAttribute("method") !== "post") return;
+  if (sending.has(form)) return event.preventDefault();
+  sending.add(form);
+  setTimeout(() => sending.delete(form), TIMEOUT_MS);
+  const sent = { draft: draftName(form), address: location.href, scrollY };
+  sessionStorage.setItem("sent", JSON.stringify(sent));
+}
+
+/** Only a form that was carried out leads to a page with a message. */
+function finishSending() {
+  const sent = JSON.parse(sessionStorage.getItem("sent"));
+  sessionStorage.removeItem("sent");
+  sending.clear();
+  if (!sent || !document.getElementById("messages")) return;
+  sessionStorage.removeItem(sent.draft);
+  if (sent.address === location.href) scrollTo(0, sent.scrollY);
+}
+
 // After Back, a browser would put the typed text into a form that has the newest revision in its
 // hidden fields, and the text would overwrite changes that the user has not seen. A draft
 // therefore has all fields of its form.
-const draftName = (form) => `draft ${location.href} ${form.getAttribute("action")}`;
+function draftName(form) {
+  return `draft ${form.dataset.draft || location.href} ${form.getAttribute("action")}`;
+}
 
 function keepDrafts() {
-  for (const form of document.querySelectorAll("form[data-draft][data-edited]:not([data-sent])")) {
+  for (const form of document.querySelectorAll("form[data-draft][data-edited]")) {
     sessionStorage.setItem(draftName(form), JSON.stringify([...new FormData(form)]));
   }
 }
 
-function restoreDrafts({ persisted }) {
-  const isBack = performance.getEntriesByType("navigation")[0]?.type === "back_forward";
+/** Fields with the same name get their values in order. The form can have other rows by now. */
+function fill(form, draft) {
+  for (const name of new Set([...new FormData(form).keys(), ...draft.keys()])) {
+    const values = draft.getAll(name);
+    const fields = () => [...form.elements].filter((field) => field.name === name);
+    const row = fields().at(-1)?.closest("[data-repeated]");
+    while (row && fields().length < values.length) row.after(row.cloneNode(true));
+    fields().forEach((field, place) => {
+      if (field.type === "checkbox") field.checked = values.includes(field.value);
+      else field.value = values[place] ?? "";
+    });
+  }
+  form.setAttribute("data-edited", "");
+}
+
+function restoreDrafts() {
+  if (document.body.dataset.method !== "GET") return; // The answer to a form has the typed text.
+  // Back, a reload after an outage, or another form of this page, such as Explain.
+  const isSameVisit =
+    performance.getEntriesByType("navigation")[0]?.type !== "navigate" ||
+    document.referrer.split("?")[0] === location.origin + location.pathname;
   for (const form of document.querySelectorAll("form[data-draft]")) {
-    const draft = sessionStorage.getItem(draftName(form));
+    const draft = JSON.parse(sessionStorage.getItem(draftName(form)));
     sessionStorage.removeItem(draftName(form));
-    if (!draft || !isBack || persisted) continue;
-    const values = new URLSearchParams(JSON.parse(draft));
-    for (const field of form.querySelectorAll(":is(input, textarea, select)[name]")) {
-      if (field.matches("[type=checkbox], [type=radio]")) {
-        field.checked = values.getAll(field.name).includes(field.value);
-      } else if (values.has(field.name)) {
-        field.value = values.get(field.name);
-      }
-    }
-    form.setAttribute("data-edited", "");
+    if (draft && isSameVisit) fill(form, new URLSearchParams(draft));
   }
 }
 
+/** Until the other page has loaded, the menu shows the choice that this page uses. */
+function submitChoice({ target }) {
+  if (!target.matches("[data-submit]")) return;
+  target.form.requestSubmit();
+  target.form.reset();
+}
+
 addEventListener("pagehide", keepDrafts);
+addEventListener("pageshow", finishSending);
 addEventListener("pageshow", restoreDrafts);
+addEventListener("click", ignoreSecondClick, { capture: true });
 document.addEventListener("submit", confirmFirst);
-document.addEventListener("submit", ({ target, defaultPrevented }) => {
-  target.toggleAttribute("data-sent", !defaultPrevented);
-});
+document.addEventListener("submit", sendOnce);
+document.addEventListener("change", submitChoice);
 document.addEventListener("input", ({ target }) => target.form?.setAttribute("data-edited", ""));
 document.addEventListener("click", ({ target }) => target.closest("[data-back]") && history.back());
 
