@@ -9,7 +9,6 @@ The store runs `otherwise` if any check fails. If that branch writes, it is ther
 separately and without the guards, after a check of the caller has failed.
 """
 
-import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from inspect import CORO_CLOSED, getcoroutinestate
@@ -61,7 +60,7 @@ async def send_guarded(
             call.txn.transaction.ClearField("otherwise")
         result = await send(call)
         if not result.succeeded and result.failed_check in guarded:
-            await _pause(deadline)
+            await deadline.back_off()
             for guard in guards:
                 built.checks[guard.check].revision, put = await guard.renew(deadline)
                 built.operations[guard.put].CopyFrom(put)
@@ -77,9 +76,4 @@ async def send_guarded(
             result.CopyFrom(second)
             result.failed_check = own[second.failed_check]
             return result
-        await _pause(deadline)  # The checks of the caller hold now, and nothing was written.
-
-
-async def _pause(deadline: Deadline) -> None:
-    await asyncio.sleep(0)  # A blocking commit continues in the event loop, which `renew` needs.
-    await deadline.back_off()
+        await deadline.back_off()  # The checks of the caller hold now, and nothing was written.

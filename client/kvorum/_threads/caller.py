@@ -75,11 +75,6 @@ async def enter_event_loop() -> None:
         await asyncio.sleep(0)
 
 
-async def resume(begun: Awaitable[T]) -> T:
-    """Run the rest of a coroutine that has begun in another thread."""
-    return await _Rest(begun.__await__())
-
-
 class _Rest(Generic[T]):
     """A coroutine that has begun. `await` refuses the coroutine itself."""
 

@@ -9,13 +9,13 @@ from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
 from kvorum._platform import forks
-from kvorum._platform.greenlets import Mailbox, Mutex, from_any_thread, mailbox
+from kvorum._platform.greenlets import Mailbox, Mutex, caller_id, from_any_thread, mailbox
 from kvorum._platform.os_threads import OSThread, new_event_loop
 from kvorum._platform.poller import log_unless_spurious
 from kvorum._platform.primitives import RLock, running_loop
 from kvorum._platform.process_stamp import ProcessStamp
 from kvorum._threads.bodies import act_for_caller
-from kvorum._threads.caller import resume, waits_at
+from kvorum._threads.caller import run_for, start_in_caller, waits_at
 from kvorum._threads.together import joinable
 from kvorum.errors import Closed, InvalidArgument
 
@@ -69,24 +69,16 @@ class LoopThread:
         if self._stopped:
             raise Closed("the store is closed")
 
-    def run_here(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine in the calling thread, and return or raise its result.
+    def run_here(self, work: Coroutine[Any, Any, T]) -> T:
+        """Begin the work in the calling thread, and return or raise its result.
 
         The calls of a store for threads do not suspend it: outside of the event loop, they block
-        instead (_transport/connection.py). Before it awaits anything else, it must move to the
-        event loop with `asyncio.sleep(0)`. Raises like `submit`.
+        instead (_transport/connection.py). Before it awaits anything else, it must await
+        `enter_event_loop`. Raises like `submit`.
         """
         if not self.may_start_here:
-            return self.call(coroutine)
-        try:
-            awaited = coroutine.send(None)
-        except StopIteration as end:
-            result: T = end.value
-            return result
-        if awaited is None:
-            return self.call(resume(coroutine))
-        coroutine.close()
-        raise AssertionError("a coroutine has suspended outside of an event loop")
+            return self.call(work)
+        return start_in_caller(work, lambda rest: self.call(run_for(caller_id(), lambda: rest)))
 
     def call(self, coroutine: Coroutine[Any, Any, T], box: Mailbox | None = None) -> T:
         """Run the coroutine in the event loop, and return or raise its result.

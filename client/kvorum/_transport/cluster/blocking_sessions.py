@@ -44,7 +44,7 @@ from kvorum._transport.cluster.known_node import PACE_SECONDS, PATIENCE_SECONDS,
 from kvorum._transport.cluster.leader_search import LeaderSearch
 from kvorum._transport.cluster.transitions import Action, State
 from kvorum._transport.cluster.window import Window
-from kvorum._transport.pending import Attempt, is_write
+from kvorum._transport.pending import Attempt, exceeds, is_write
 from kvorum.errors import KvorumError
 from kvorumpb.v1.kv_pb2 import Call, Reply, SessionResponse
 
@@ -112,7 +112,7 @@ class BlockingSessions:
         if session is None:
             self._count_miss(way)
             return DECLINED
-        if not session.is_free or call.ByteSize() > limits.MAX_BATCH_BYTES // 2:
+        if not session.is_free or exceeds(call, limits.MAX_BATCH_BYTES // 2):
             return DECLINED
         if not writes:
             outcome = session.call(call, timeout_seconds, writes=False)

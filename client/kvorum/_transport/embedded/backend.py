@@ -27,7 +27,7 @@ from kvorum._transport.backend import Backend, RootBackend, Wait
 from kvorum._transport.cluster.transitions import Event
 from kvorum._transport.embedded.feed import EmbeddedFeed
 from kvorum._transport.embedded.handover import Handover
-from kvorum._transport.pending import Deadlines, PendingCall, check_loop
+from kvorum._transport.pending import Deadlines, PendingCall, check_loop, exceeds
 from kvorum.errors import (
     Closed,
     KvorumError,
@@ -168,7 +168,7 @@ class GroupBackend(Backend):
 
     def _write_alone(self, call: Call) -> Reply | Declined:
         """Execute a small write at once, unless it can share an fsync with other calls."""
-        if self.is_closed or not self._idle.is_set() or call.ByteSize() > limits.MAX_BATCH_BYTES:
+        if self.is_closed or not self._idle.is_set() or exceeds(call, limits.MAX_BATCH_BYTES):
             return DECLINED
         reply = self._node.write_alone(call)
         if reply is not DECLINED and reply.HasField("error"):
@@ -200,7 +200,7 @@ class GroupBackend(Backend):
         batch: list[PendingCall] = []
         size = 0
         for pending in islice(self._waiting.values(), limits.MAX_BATCH_CALLS):
-            size += pending.call.ByteSize()
+            size += pending.call.ByteSize() if len(self._waiting) > 1 else 0
             if batch and (size > limits.MAX_BATCH_BYTES or pending.call.list.count):
                 break
             batch.append(pending)

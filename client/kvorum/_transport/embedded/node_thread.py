@@ -27,7 +27,7 @@ from kvorum._shared.status import to_status
 from kvorum._threads.loop_thread import LoopThread
 from kvorum._threads.opening import open_in
 from kvorum._transport.embedded.feed import WatchStream
-from kvorum._transport.pending import is_write
+from kvorum._transport.pending import exceeds, is_write
 from kvorum.errors import InvalidArgument, KvorumError, OutcomeUnknown, StorageError
 from kvorum_node.embedded import EmbeddedGroup, EmbeddedNode
 from kvorumpb.v1.kv_pb2 import Call, Reply
@@ -98,7 +98,7 @@ class ThreadedGroup:
 
     def _dispatch(self, calls: Sequence[Call], answer: _Answer) -> None:
         try:
-            is_alone = len(calls) == 1 and calls[0].ByteSize() <= limits.MAX_BATCH_BYTES
+            is_alone = len(calls) == 1 and not exceeds(calls[0], limits.MAX_BATCH_BYTES)
             if is_alone and (reply := self._group.write_alone(calls[0])) is not DECLINED:
                 reply.id = calls[0].id
                 answer([reply])
