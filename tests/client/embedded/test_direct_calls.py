@@ -28,7 +28,7 @@ from kvorum import (
 )
 from kvorum._transport.embedded import backend as embedded
 from kvorum.errors import ShuttingDown
-from kvorum.patterns.sync import Cache, Collection, SessionStore
+from kvorum.patterns.sync import Cache, Collection, Lock, Queue, SessionStore
 from kvorum.toolkit import DECLINED, enter_event_loop
 from kvorum_node.group import driver
 from tests.support.client.backends import backend_of, node_of
@@ -446,6 +446,27 @@ def test_a_write_alone_is_synced_by_the_event_loop_before_it_is_visible(kv: Sync
         assert next(watch).entry == kv.get("c")
     with pytest.raises(NotAnInteger):
         kv.add("c")
+
+
+def test_the_single_writes_of_patterns_are_synced_by_the_event_loop(kv: SyncKV) -> None:
+    users, lock, held = Collection(kv, "user"), Lock(kv, "a"), list[Any]()
+    users.put(1, {})
+    names = threads_that_sync(kv)
+    for write in (
+        lambda: users.update(1, {"age": 1}),
+        lambda: Queue(kv, "mail").put(1),
+        lambda: held.append(lock.acquire()),
+        lambda: lock.release(held[0]),
+    ):
+        until_alone(kv, write)
+    assert "kvorum-log-disk" not in names
+
+
+def test_a_single_call_in_the_event_loop_leaves_the_sync_to_a_thread(kv: SyncKV) -> None:
+    """Otherwise, it would not time out while the disk hangs."""
+    names = threads_that_sync(kv)
+    until_alone(kv, lambda: kv.together(lambda: kv.put("a", 2), lambda: None))
+    assert names == ["kvorum-log-disk"]
 
 
 async def test_the_event_loop_of_a_program_never_syncs(tmp_path: Path) -> None:
