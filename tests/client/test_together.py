@@ -24,7 +24,6 @@ from kvorum.patterns.sync import (
     SessionStore,
     batch_get,
 )
-from kvorum.toolkit import DECLINED
 from tests.support.client.fake_server import Nodes, target_of
 
 
@@ -71,11 +70,8 @@ async def test_the_calls_share_one_message(nodes: Nodes) -> None:
     ]
 
 
-def test_hits_and_reads_of_many_keys_join_one_batch(
-    blocking: SyncKV, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_hits_and_reads_of_many_keys_join_one_batch(blocking: SyncKV) -> None:
     """A function begins before the previous one ends only if the call of that one has joined."""
-    monkeypatch.setattr(blocking._inner._backend, "record_here", lambda _: DECLINED)
     pages, books = Cache(blocking, "pages", ttl=60), Collection(blocking, "books", indexes={})
     reads: list[Callable[[], object]] = [
         lambda: pages.get_or_compute("home", lambda: "text", tags=["all"]),

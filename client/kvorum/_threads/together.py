@@ -50,6 +50,10 @@ def joinable(wait: Wait) -> "Together | None":
     return together if together is not None and together.is_open_for(wait) else None
 
 
+def is_in_together() -> bool:
+    return _current.get() is not None
+
+
 def stay_alone() -> None:
     """Keep the remaining calls of the caller's function out of the batch."""
     if (together := _current.get()) is not None:
