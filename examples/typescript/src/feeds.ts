@@ -125,7 +125,7 @@ export class Feeds {
     signal.addEventListener("abort", end);
     stream.on("error", () => {}); // The loop gets the errors that matter.
     const leave = () => stream.destroy(failure("is silent"));
-    let timer = setTimeout(leave, beginMs);
+    let timer = setTimeout(leave, Math.max(beginMs, 1));
     try {
       stream.write({ begin });
       const parts: Changes[] = [];

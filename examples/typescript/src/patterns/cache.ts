@@ -241,7 +241,17 @@ export class Cache<T> {
     // Without the records of the tags, invalid entries would become valid.
     const prefixes = ["l", "e", "f"].map((kind) => `cache:${this.name}:${kind}:`);
     const kv = this.kv.within(options);
-    for (const prefix of prefixes) await outsideTransaction(() => kv.deletePrefix(prefix));
+    // `deletePrefix` would not end while other processes fill the cache again.
+    for (const range of prefixes.map(prefixRange)) {
+      let pageToken = "";
+      do {
+        const request = { range, keysOnly: true, pageSize: 1000, pageToken };
+        const { records, nextPageToken } = await outsideTransaction(() => kv.list(request));
+        const operations = records.map(({ key }) => ({ delete: { key } }));
+        if (operations.length) await send(kv, { operations });
+        pageToken = nextPageToken;
+      } while (pageToken);
+    }
     // A computation that has begun in the meantime may have read another, old entry.
     const operations = prefixes.map((prefix) => ({ deleteRange: { range: prefixRange(prefix) } }));
     await send(kv, { operations }).catch((error) => {

@@ -68,7 +68,7 @@ export class Lease {
     if (!this.mayExist) return false;
     this.mayExist = false;
     return new Promise((resolve) => {
-      const timer = after(RELEASE_WAIT_MS, () => resolve(wasHeld));
+      const timer = setTimeout(() => resolve(wasHeld), RELEASE_WAIT_MS);
       void outsideTransaction(() => this.delete()).then((mayHaveExisted) => {
         clearTimeout(timer);
         resolve(wasHeld && mayHaveExisted);
