@@ -60,6 +60,7 @@ class Gaps:
 
     async def look(self) -> set[float]:
         """Raise if the checked witness has a gap. Return the revisions of the reads."""
+        await enter_event_loop()
         ranges = await asyncio.gather(*map(self._look_in, self._ranges()))
         return {one if one > 0 else math.inf for revisions in ranges for one in revisions}
 
