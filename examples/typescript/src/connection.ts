@@ -208,8 +208,8 @@ export class Connection {
         return outcome.response!;
       }
       if (this.isClosed) throw closed(new KvorumError(failure, error).mayBeApplied);
-      const { origin, useHeadroom = false } = fields as Partial<TxnRequest>;
-      const event = eventOfOutcome(outcome, useHeadroom);
+      const { origin } = fields as Partial<TxnRequest>;
+      const event = eventOfOutcome(outcome);
       if (event === "ENDED") lostStreams += 1;
       // A registration is never in doubt, because each of its attempts has a new ID.
       const isInDoubt = error?.mayBeApplied && (origin !== undefined || event === "ENDED");
@@ -244,8 +244,7 @@ export class Connection {
           nodes.leave(channel, { isOverloaded: event === "OVERLOADED" });
           break;
         case "USE_HEADROOM":
-        case "DROP_HEADROOM":
-          needsHeadroom = action === "USE_HEADROOM";
+          needsHeadroom = true;
           break;
         default:
           action satisfies never;
@@ -281,8 +280,8 @@ export class Connection {
 /** Returns the lane of an attempt (write-order.ts). A new object is a lane of its own. */
 const laneOf = ({ stream }: Route): object => (stream?.session.keepsOrder ? stream.session : {});
 
-function eventOfOutcome({ failure, by }: Outcome<unknown>, usesHeadroom: boolean): Event {
-  if (by !== "end") return eventOf(new KvorumError(failure!), usesHeadroom);
+function eventOfOutcome({ failure, by }: Outcome<unknown>): Event {
+  if (by !== "end") return eventOf(new KvorumError(failure!));
   // A node ends a stream only when it has answered all calls that it has begun.
   return isFromNode(failure!) ? "WRONG_NODE" : "ENDED";
 }

@@ -13,7 +13,6 @@ export type State = "SENT" | "RESENT";
 export type Event =
   | "FINAL" // The error is the result of the call.
   | "FULL" // The quota is exceeded.
-  | "NO_HEADROOM" // The node is too old for `useHeadroom`.
   | "WRONG_NODE" // Another node may execute the call at once.
   | "OVERLOADED"
   | "UNAUTHENTICATED"
@@ -30,8 +29,7 @@ export type Action =
   | "RECONNECT" // Send the call outside of its stream, with the newest token.
   | "RETRY" // Send the call to another node after a pause.
   | "RENUMBER" // Let client.ts repeat the write with a new client ID.
-  | "USE_HEADROOM" // Retry with `useHeadroom`.
-  | "DROP_HEADROOM"; // Retry without `useHeadroom`.
+  | "USE_HEADROOM"; // Retry with `useHeadroom`.
 
 const ANY = undefined;
 
@@ -39,8 +37,7 @@ const ANY = undefined;
 export const TABLE: [Event[] | typeof ANY, State | typeof ANY, Action][] = [
   // Only an attempt that is admitted can find out whether the lost one was applied.
   [["FULL"], "RESENT", "USE_HEADROOM"],
-  [["NO_HEADROOM"], "RESENT", "DROP_HEADROOM"],
-  [["FINAL", "FULL", "NO_HEADROOM"], ANY, "FAIL"],
+  [["FINAL", "FULL"], ANY, "FAIL"],
   [["WRONG_NODE"], ANY, "FIND_LEADER"],
   [["UNAUTHENTICATED"], ANY, "RECONNECT"],
   [["FORGOTTEN"], "RESENT", "GIVE_UP"],
@@ -62,12 +59,9 @@ const EVENTS = new Map<string, Event>([
 ]);
 
 /** `error` describes only the last attempt. */
-export function eventOf(error: KvorumError, usesHeadroom: boolean): Event {
+export function eventOf(error: KvorumError): Event {
   const event = EVENTS.get(error.reason);
   if (event) return event;
-  if (usesHeadroom && error.message.includes("a field that this version does not know")) {
-    return "NO_HEADROOM";
-  }
   // With a limit, a read needs more time than a node gives to any attempt.
   const isTooLong = error.reason === "TIMEOUT" && "limit" in error.metadata;
   if (error.retryMs === undefined || isTooLong) return "FINAL";

@@ -51,12 +51,11 @@ async def test_deleting_a_prefix_keeps_its_neighbors(example: Path, node: Secure
 
 
 async def test_a_forgotten_client_registers_again(example: Path, node: SecuredNode) -> None:
-    async with both(example, node) as (_, ts), node.store("administrator") as kv:
+    async with both(example, node) as (_, ts):
         add = "Promise.all([1, 2, 3].map(() => new Counter(kv, 'a').add()))"
         await ts(add)
-        await kv.namespaces.drop("shop", keep_permissions=True)
-        await kv.namespaces.create("shop")
-        assert sorted(await ts(add)) == ["1", "2", "3"]
+        await ts("void (kv.space.clientId = Promise.resolve(7n))")
+        assert sorted(await ts(add)) == ["4", "5", "6"]
 
 
 ADD = "kv.txn({operations: [{add: {key: Buffer.from('a:'), amount: 1n}}]})"

@@ -20,7 +20,7 @@ from kvorum._transport.cluster import transitions
 from kvorum._transport.cluster.transitions import Event, Route, State
 from kvorum.access import AccessAdmin
 from kvorum.local_cluster.processes import free_ports
-from kvorumpb.v1.kv_pb2 import Call, SessionResponse, TxnRequest
+from kvorumpb.v1.kv_pb2 import SessionResponse
 from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.node.secured import SecuredNode
 from tests.support.releases import PREVIOUS, python_of
@@ -55,21 +55,19 @@ async def test_errors_are_the_same_events_as_in_python(example: Path) -> None:
     )
     too_long = errors.DeadlineExceeded("text")
     too_long.metadata = {"limit": "MAX_CALL_TIMEOUT_MS"}
-    too_old = errors.InvalidArgument("it has a field that this version does not know")
-    cases = list(product([*(kind("text") for kind in kinds), too_long, too_old], (False, True)))
-    packed = [(to_status(error).SerializeToString().hex(), uses) for error, uses in cases]
+    cases = [*(kind("text") for kind in kinds), too_long]
+    packed = [to_status(error).SerializeToString().hex() for error in cases]
     program = f"""
         import {{ errorOfReply, KvorumError }} from "./dist/errors.js";
         import {{ Status }} from "./dist/generated/google/rpc/status.js";
         import {{ eventOf }} from "./dist/transitions.js";
-        for (const [hex, usesHeadroom] of {json.dumps(packed)}) {{
+        for (const hex of {json.dumps(packed)}) {{
             const failure = errorOfReply(Status.decode(Buffer.from(hex, "hex")));
-            console.log(eventOf(new KvorumError(failure), usesHeadroom));
+            console.log(eventOf(new KvorumError(failure)));
         }}
     """
     assert (await run(example, program)).split() == [
-        transitions.event_of(error, Call(txn=TxnRequest(use_headroom=uses))).name
-        for error, uses in cases
+        transitions.event_of(one).name for one in cases
     ]
 
 

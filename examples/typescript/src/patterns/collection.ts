@@ -120,7 +120,7 @@ export class Collection<T> {
   /** Writes also maintain the indexes on fields that other programs have added to the catalog. */
   static async open<T>(kv: Kvorum, name: string, indexes: Indexes<T>) {
     checkClient(kv).checkPattern(name);
-    for (const index of Object.values(checkIndexes(indexes))) INDEX(index);
+    for (const index of Object.values(checkIndexes(indexes))) INDEX(index ?? false);
     const catalog = await outsideTransaction(async () => {
       await checkReserved(kv, name);
       return Catalog.read(kv, name, indexes);
