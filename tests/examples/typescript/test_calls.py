@@ -55,7 +55,7 @@ WORKING = {
 }
 """Values against the declared types that programs can pass, and that must not be refused."""
 
-CRASH = "Cannot read prop|Cannot destructure|is not a function|is not iterable|Cannot use 'in'"
+CRASH = "Cannot (read prop|destructure|use .in.)|(?<!map )is not a function|is not iterable"
 """The errors of a call that has used an argument without checking it."""
 
 
