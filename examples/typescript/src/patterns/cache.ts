@@ -264,7 +264,7 @@ export class Cache<T> {
   /** Invalidates the entries that have the tag. */
   invalidate(tag: string): Promise<void>;
   async invalidate(...tags: any[]): Promise<void> {
-    const isElement = tags.length === 3 && (typeof tags[1] === "number" || tags[2] instanceof Set);
+    const isElement = tags.length === 3 && ["Array", "Set", "Map"].includes(typeOf(tags[2]));
     const isOptions = tags.length > 1 && typeOf(tags.at(-1)) === "Object";
     const kv = this.kv.within(...(tags.splice(isElement ? 1 : isOptions ? -1 : tags.length) as []));
     const puts = namesOf(tags).map((tag) => this.putTag(this.key("t", tag)));
