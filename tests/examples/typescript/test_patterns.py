@@ -524,7 +524,7 @@ async def test_mistakes_are_refused(example: Path, node: SecuredNode) -> None:
             f"{USERS}.find('email', 'ann')": "reindex",
             "setFlag(kv, 'new', {percentage: 101})": "from 0 to 100",
             "setFlag(kv, 'new', {percent: 1})": "a flag has exactly",
-            f"{bookings('one.at')}.put('1', new class {{ a = 1; get at() {{ return 1 }} }})": "getter",
+            f"{bookings('one.at')}.put('1', new class {{a = 1; get at() {{return 1}}}})": "getter",
             "readFlag(kv, 'wrong')": "flag:wrong is not a feature flag",
         }.items():
             with pytest.raises(Thrown, match=message):
