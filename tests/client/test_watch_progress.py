@@ -40,7 +40,7 @@ async def test_an_idle_watch_can_continue_from_its_revision_after_a_compaction(s
 
 async def test_a_request_is_repeated_on_the_next_stream_until_it_is_answered() -> None:
     def begun(begin: BeginWatch) -> list[WatchUpdate]:
-        return [WatchUpdate(begun=WatchBegun(revision=begin.after_revision, answers_progress=True))]
+        return [WatchUpdate(begun=WatchBegun(revision=begin.after_revision))]
 
     async with WatchingNode("n1") as n1:
         n1.follow(n1, term=1)

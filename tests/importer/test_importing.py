@@ -531,7 +531,7 @@ def test_bytes_that_are_no_text_are_stored_as_they_are() -> None:
         (b"---\n- key: a\n", "convert other formats"),
         (b"[database]\nhost = h\n", "line 1: not JSON"),
         (b'title = "x"\n\n[[servers]]\n', "line 3: expected NAME=value"),
-        (b'```json\n{"a": 1}\n```\n', "begins with '```json'"),
+        (b'```json\n{"a": 1}\n```\n', "Markdown: keep only the lines between"),
         (b'{"a": 1}\n```\n', "line 2: not JSON"),
         (b"Here it is:\n\n```csv\nkey,value\na,1\n```\n", "Markdown"),
         pytest.param(b"[" * 500_000, "line 1: .* nested too deeply", id="deep"),

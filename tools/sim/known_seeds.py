@@ -80,7 +80,7 @@ KNOWN_SEEDS: Final = {
     "promise-before-the-sync": 0,
     "promise-during-the-sync": 7,
     "promise-with-an-earlier-sync": 2,
-    "raise-without-the-silent": 220,
+    "raise-without-the-silent": 6,
     "read-before-it-is-applied": 3,
     "read-before-the-lease-ends": 53,
     "read-index-before-the-time": 0,

@@ -156,6 +156,7 @@ def _find_header(lines: Sequence[str], key: str, skipped: int) -> _Header:
                     " people: export it as CSV, or remove the line if the rest is CSV"
                 )
             return _Header(position, separator, names, cells, has_spaces)
+    unsupported.refuse_markdown("".join(lines[skipped:]))
     raise InvalidArgument(
         f"the CSV file has no column {key!r}: select the column of the keys with --key NAME, or"
         " name all columns with --columns key,value if there is no header; the file begins with"

@@ -25,7 +25,7 @@ def refuse_binary(first_bytes: bytes, text: str) -> None:
 
 
 def refuse_markdown(text: str) -> None:
-    """Raise `InvalidArgument` for a code fence above a table. The second one would become a key."""
+    """Raise `InvalidArgument` for code fences. Below a table, a fence would become a key."""
     if fence := _FENCE.search(text):
         raise InvalidArgument(
             f"the file is Markdown: keep only the lines between the {fence[1]} fences"

@@ -166,7 +166,6 @@ async def test_writes_go_to_a_follower_that_forwards_until_it_is_silent(
 ) -> None:
     n1, n2, _ = nodes
     monkeypatch.setattr(advice, "ADVICE_SECONDS", 3600.0)
-    n2.offer_forwarding()
     n2.on_register = succeed
     leadership = Leadership(term=1, leader="n1", address=n1.address, read_from=n2.address)
     leadership.members.extend(node.address for node in nodes)

@@ -135,7 +135,6 @@ async def test_only_writes_with_large_requests_or_results_stay_with_the_leader(
 ) -> None:
     n1, n2, _ = nodes
     monkeypatch.setattr(patience, "MIN_PATIENCE_SECONDS", 3600)
-    n2.offer_forwarding()
     await kv.put("registered", 1)
     await spread(kv, n1, n2)
     await kv.put("k", 1)
@@ -152,7 +151,6 @@ async def test_a_forwarded_write_keeps_its_number_and_its_doubt(
     nodes: Nodes, kv: KV, problem: str
 ) -> None:
     n1, n2, _ = nodes
-    n2.offer_forwarding()
     await kv.put("registered", 1)
     await spread(kv, n1, n2)
     n1.script = lambda _: (PermissionDenied if problem == "stops" else ClientForgotten)("forgotten")

@@ -41,7 +41,6 @@ async def follower(nodes: Nodes, kv: KV, monkeypatch: pytest.MonkeyPatch) -> Fak
     monkeypatch.setattr(advice, "ADVICE_SECONDS", 3600)
     monkeypatch.setattr(patience, "MIN_PATIENCE_SECONDS", 3600)
     n1, n2, _ = nodes
-    n2.offer_forwarding()
     await kv.put("registered", 1)
     advise(kv, n2.address)
     await kv.get("k")

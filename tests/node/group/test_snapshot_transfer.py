@@ -1,9 +1,10 @@
-"""Tests snapshots between real nodes over real gRPC connections."""
+"""Tests snapshots of rows between real nodes over real gRPC connections."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -19,6 +20,12 @@ pytestmark = [pytest.mark.slow, pytest.mark.disk, pytest.mark.asyncio(loop_scope
 MAX_CHUNKS_IN_FLIGHT = 12
 """How much gRPC and the sockets buffer: about 4 MiB on either side, and some for the link between
 them."""
+
+
+@pytest.fixture(autouse=True)
+def no_hard_links(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without a checkpoint, the leader sends rows."""
+    monkeypatch.setattr(Path, "hardlink_to", Mock(side_effect=PermissionError("no hard links")))
 
 
 @pytest.fixture(params=["memory", "rocksdb"])

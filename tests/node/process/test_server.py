@@ -10,6 +10,7 @@ import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import grpc
 import grpc.aio
@@ -25,12 +26,14 @@ from kvorum import limits
 from kvorum.errors import DataDirectoryInUse, DataDirectoryMismatch, StorageError
 from kvorum.local_cluster.processes import free_ports
 from kvorum_node.bootstrap.recover import force_new_cluster
+from kvorum_node.group.feature_level import Report
 from kvorum_node.process import logs, server
 from kvorum_node.process.ports import AddressInUse, address_in_use
 from kvorum_node.process.server import serve
 from kvorumpb.v1 import cluster_pb2, kv_pb2, raft_pb2
 from kvorumpb.v1.command_pb2 import Operation, PutOperation, Transaction
 from tests.support.eventually import DEADLINE_SECONDS, eventually
+from tests.support.node.node_group import HELD
 from tests.support.node.served import config_at, failure, put_call, serving, told, until_serving
 from tools.support.wire_client import NOT_SERVING, SERVING, WireClient, details
 
@@ -41,9 +44,10 @@ pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 @pytest_asyncio.fixture(loop_scope="session")
 async def client(tmp_path: Path) -> AsyncIterator[WireClient]:
     """The feature level is held, so that the log has only the entries of the test."""
-    config = config_at(tmp_path / "n1", free_ports(1)[0], max_feature_level=1)
-    async with serving(config) as (client, _):
-        yield client
+    config = config_at(tmp_path / "n1", free_ports(1)[0])
+    with mock.patch.object(Report, "of_this_version", return_value=HELD):
+        async with serving(config) as (client, _):
+            yield client
 
 
 # Unary calls.

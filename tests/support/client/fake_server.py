@@ -184,9 +184,6 @@ class FakeNode:
         for stream in self._streams:
             stream.say(SessionResponse(leadership=self._leadership))
 
-    def offer_forwarding(self) -> None:
-        self._leadership.can_forward = True
-
     def answer(self, call: Call, script: Script = succeed) -> None:
         """Answer a call that the script has not answered, on all open streams."""
         for stream in self._streams:
