@@ -63,8 +63,9 @@ class Rule:
     ) -> None:
         self.schema, self.name, self.stored, self.declared = schema, name, stored, declared
         self.index = schema.stored_name(name)
-        own, self.model, self.may_differ = declared or (None, (), False)
-        self.own = own
+        self.own = own = declared.definition if declared else None
+        self.model = declared.model if declared else ()
+        self.may_differ = bool(declared and declared.may_differ)
         self.is_certain = True
         """False if `stored` is an assumption (samples.py). Trusted entries are then preferred."""
         self.is_defined = bool(own and self._reads_same(own) and self.given.encodes_like(stored))
