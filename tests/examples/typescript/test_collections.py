@@ -327,6 +327,11 @@ async def test_no_write_bypasses_the_indexes(example: Path, node: SecuredNode) -
                 await ts(code)
         await ts("batchPut(kv, {'a:1:photo': 1, 'ab:1': 1, 'flag:1': {post: 7}})")
         assert await ts(f"{collection('flag')}.put('2', {{}})")
+        await FeatureFlags(kv).turn_on("checkout")
+        assert await ts(f"{collection('flag')}.count()") == 2
+        for call in ("put('checkout', {})", "delete('checkout')"):
+            with pytest.raises(Thrown, match="belongs to another pattern"):
+                await ts(f"{collection('flag')}.{call}")
 
 
 async def test_the_entries_show_that_a_number_has_another_class(
