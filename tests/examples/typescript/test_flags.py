@@ -74,6 +74,30 @@ async def test_both_copies_decide_alike(example: Path, node: SecuredNode) -> Non
                 await ts(call)
 
 
+async def test_a_copy_is_loaded_again_if_its_history_is_gone(
+    example: Path, node: SecuredNode
+) -> None:
+    """The flags need two pages, and are in a partition."""
+    async with both(example, node, partitions=2) as (kv, ts):
+        await ts("setFlag(kv, 'z', {percentage: 100}, '{flag}')")
+        await ts("""batchPut(kv, await kv.get('{flag}:z').then((flag) =>
+            [...Array(1000).keys()].map((n) => [`{flag}:${n}`, flag])))""")
+        await ts("""void (kv.watch = function (options) {
+            delete this.watch;
+            const revisions = async function* () {
+                await new Promise((resolve) => (globalThis.resume = resolve));
+                yield* kv.watch(options).revisions();
+            };
+            return {revisions};
+        })""")
+        await ts("void (globalThis.flags = await FeatureFlags.open(kv, '{flag}'))")
+        assert await ts("flags.isEnabled('z')") is True
+        await kv.delete("{flag}:z")
+        await kv.partition("{flag}").compact(await kv.put("{flag}other", 1))
+        await ts("resume()")
+        await until(ts, "!flags.isEnabled('z', {}, false)")
+
+
 @pytest.mark.cluster
 async def test_checks_answer_in_an_outage(example: Path, three_nodes: LocalCluster) -> None:
     options = {"target": three_nodes.target, "opening": "open"}
