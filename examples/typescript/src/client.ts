@@ -11,6 +11,7 @@ import {
   options,
   positive,
   type Rest,
+  required,
   revisionOf,
   text,
 } from "./arguments.js";
@@ -96,6 +97,7 @@ const TRANSACTION = options({
 const CLOSE = options({
   timeoutMs: expecting<number>("a number from 0", (ms) => typeof ms === "number" && ms >= 0),
 });
+const TOUCH = options({ ttlMs: required(positive) });
 const PATTERN = options({ allowEviction: boolean });
 
 type GetOptions = OptionsOf<typeof GET>;
@@ -393,7 +395,7 @@ export class Kvorum {
    * revision do not change.
    */
   async touch(key: string, ttlMs: number, ...rest: Rest<CallOptions>): Promise<boolean> {
-    const touch = { key: utf8(key), ttlMs: positive(ttlMs) };
+    const touch = { key: utf8(key), ttlMs: BigInt(TOUCH({ ttlMs }).ttlMs) };
     return (await this.within(...rest).txn({ operations: [{ touch }] })).results[0].touch!.touched;
   }
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.node.secured import SecuredNode
-from tests.support.typescript import both
+from tests.support.typescript import Thrown, both
 from tests.support.typescript_calls import run
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -89,12 +89,14 @@ async def test_close_declares_no_parameter(example: Path) -> None:
 
 
 async def test_close_works_as_a_listener(example: Path, node: SecuredNode) -> None:
-    """Wrong arguments cause a warning, and do not end a started write."""
+    """It ignores the argument of an event, and a wrong time does not end a started write."""
     async with both(example, node) as (kv, ts):
-        wrong = "['SIGTERM', 0, null, {timeoutMs: -1}, {timeoutMs: '0'}, {timeoutMs: NaN}]"
-        await ts(f"Promise.all([kv.put('a', 1), ...{wrong}.map((given) => kv.close(given))])")
+        for wrong in ("-1", "'0'", "NaN"):
+            with pytest.raises(Thrown, match='"timeoutMs"'):
+                await ts(f"kv.close({{timeoutMs: {wrong}}})")
+        events = "['SIGTERM', 0, null]"
+        await ts(f"Promise.all([kv.put('a', 1), ...{events}.map((given) => kv.close(given))])")
         assert await kv.get_value("a") == 1
-        assert any("timeoutMs" in warning for warning in await ts("warnings"))
 
 
 async def test_close_ends_watches_locks_and_flags(example: Path, node: SecuredNode) -> None:
