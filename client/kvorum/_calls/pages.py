@@ -7,20 +7,17 @@ A caller that passes `cursor=None` continues with the cursor, and has asked for 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from types import EllipsisType
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from kvorum import limits
-from kvorum._calls.arguments import (
-    check_bool,
-    check_cursor,
-    check_limit,
-    check_past_revision,
-    select,
-)
+from kvorum._calls import arguments
 from kvorum._threads.caller import enter_event_loop
 from kvorum.codecs import Key
 from kvorum.errors import LimitExceeded
 from kvorumpb.v1.kv_pb2 import Call
+
+P = TypeVar("P", bound=Any)
+"""A page: it has a `cursor`."""
 
 _PAGE_ENTRIES: Final = 100
 """The size of a page for a caller that passes only a cursor."""
@@ -38,7 +35,7 @@ def paging(limit: int | None, cursor: str | EllipsisType | None) -> Paging:
     """Return the page for the arguments of a list. `...` stands for a missing cursor."""
     if cursor is ... and limit is None:
         return Paging(limits.MAX_PAGE_RECORDS, None, must_be_complete=True)
-    size = _PAGE_ENTRIES if limit is None else check_limit(limit)
+    size = _PAGE_ENTRIES if limit is None else arguments.check_limit(limit)
     return Paging(size, None if cursor is ... else cursor, must_be_complete=False)
 
 
@@ -52,34 +49,21 @@ def list_call(
     distinct: bool = False,
     limit: int,
     cursor: str | None = None,
-    reverse: bool = False,
-    keys_only: bool = False,
-    count: bool = False,
     revision: int | None = None,
-    snapshot: bool = False,
+    **flags: bool,
 ) -> Call:
-    """Return the call for one page. The arguments are those of `KV.list`."""
+    """Return the call for one page. `flags` are fields of the request, such as `reverse`."""
     call = Call()
     request = call.list
-    select(request, prefix, start=start, end=end, index=index, value=value)
-    if check_bool("distinct", distinct) and index is not None and value is None:
+    arguments.select(request, prefix, start=start, end=end, index=index, value=value)
+    if arguments.check_bool("distinct", distinct) and index is not None and value is None:
         request.index.distinct = True
-    request.page_size = check_limit(limit)
-    request.page_token = check_cursor(cursor)
-    request.reverse = check_bool("reverse", reverse)
-    request.keys_only = check_bool("keys_only", keys_only)
-    request.count = check_bool("count", count)
-    request.revision = check_past_revision(revision)
-    request.snapshot = check_bool("snapshot", snapshot)
+    request.page_size = arguments.check_limit(limit)
+    request.page_token = arguments.check_cursor(cursor)
+    request.revision = arguments.check_past_revision(revision)
+    for name, flag in flags.items():
+        setattr(request, name, arguments.check_bool(name, flag))
     return call
-
-
-class _Page(Protocol):
-    @property
-    def cursor(self) -> str | None: ...
-
-
-P = TypeVar("P", bound=_Page)
 
 
 async def pages_ahead(read: Callable[[str | None], Coroutine[Any, Any, P]]) -> AsyncGenerator[P]:

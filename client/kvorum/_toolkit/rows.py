@@ -3,18 +3,10 @@
 from collections.abc import AsyncGenerator, Callable, Iterator
 from typing import Any
 
+from kvorum import codecs
 from kvorum._calls.arguments import set_consistency
 from kvorum._calls.pages import list_call, pages_ahead
-from kvorum.codecs import (
-    BYTES,
-    Codec,
-    Names,
-    decode_entry,
-    decode_key,
-    decode_page,
-    encode_bound,
-    encode_key,
-)
+from kvorum.codecs import Codec, Names, decode_entry
 from kvorum.entry import Entry, Page
 from kvorum.errors import InvalidArgument
 from kvorum.kv import KV
@@ -37,43 +29,38 @@ class Rows:
 
     def companion(self) -> Entry[bytes] | None:
         record = self._response.companion
-        return decode_entry(record, BYTES) if record.revision else None
+        return decode_entry(record, codecs.BYTES) if record.revision else None
 
     def page(self, codec: Codec[Any], names: Names | None = None) -> Page[Any]:
-        return decode_page(self._response, codec, keys_only=self._keys_only, names=names)
+        return codecs.decode_page(self._response, codec, keys_only=self._keys_only, names=names)
 
     def index_values(self, prefix: str, *, only_ends: bool = False) -> list[str]:
         """The values by which the keys with the prefix were found, or the first and last key."""
         records, values = self._response.records, self._response.index_values
         positions = (0, -1) if only_ends and records else range(len(records))
-        start = encode_bound(prefix)
-        return [decode_key(values[at]) for at in positions if records[at].key.startswith(start)]
+        start = codecs.encode_bound(prefix)
+        return [
+            codecs.decode_key(values[at]) for at in positions if records[at].key.startswith(start)
+        ]
 
     def records(
         self, codec: Codec[Any], names: Names, is_record: Callable[[Entry[Any]], bool]
     ) -> Iterator[Entry[Any]]:
         """`is_record` decides about the keys that have a colon after the prefix."""
-        start = len(encode_bound(names.prefix))
+        start = len(codecs.encode_bound(names.prefix))
         for one in self._response.records[:]:
             if one.key.rfind(b":") < start or is_record(decode_entry(one, codec, keys_only=True)):
                 yield decode_entry(one, codec, names=names)
 
 
 async def read_rows(
-    kv: KV,
-    timeout: float | None,
-    *,
-    companion: str | None = None,
-    count_collection: bool = False,
-    **options: Any,
+    kv: KV, timeout: float | None, *, companion: str | None = None, **options: Any
 ) -> Rows:
     """Like `KV.list` for one page. kv.proto describes `companion` and `count_collection`."""
     call = list_call(**options)
     request = call.list
     if companion is not None:
-        request.index.companion_key = encode_key(companion)
-    if count_collection:
-        request.count_collection = True
+        request.index.companion_key = codecs.encode_key(companion)
     set_consistency(request, kv._consistency, None)  # noqa: SLF001 - only patterns need this
     try:
         response = (await kv._send(call, kv._seconds(timeout))).list  # noqa: SLF001 - as above

@@ -99,6 +99,8 @@ class Listing:
         response.log_time_ms = self._read_point.log_time_ms
         if request.revision:
             response.log_time_ms = view.last_time_ms(request.revision)
+        if request.count_collection:
+            response.count = 0
         if companion := request.index.companion_key:
             self._add_companion(view, companion)
 
@@ -129,8 +131,7 @@ class Listing:
         view = self._current_view()
         history.require_readable(self._read_point.revision, view.oldest_revision, view.revision)
         if not self._page_is_complete:
-            fill = self._count_collection if self._request.count_collection else self._fill
-            self._page_is_complete = fill(view, must_pause)
+            self._page_is_complete = self._fill(view, must_pause)
             if not self._page_is_complete:
                 return False
         if self._counting is None:
@@ -156,51 +157,37 @@ class Listing:
 
     def _fill(self, view: View, must_pause: Callable[[], bool]) -> bool:
         """Add records to the page. Returns False if the step ends before the page is complete."""
-        add, add_value = self._response.records.append, self._response.index_values.append
-        keys_only, has_index = self._request.keys_only, self._selection.index
-        maximum = self._request.page_size or limits.DEFAULT_PAGE_RECORDS
+        request, response = self._request, self._response
+        add, add_value = response.records.append, response.index_values.append
+        keys_only, only_counts = request.keys_only, request.count_collection
+        prefix, maximum = request.prefix, request.page_size or limits.DEFAULT_PAGE_RECORDS
         for row in self._page.rows(view):
             if row is not None:
-                key, value, record = row
+                (key, value, record), count = row, self._page_records
                 if key in self._overdue:
                     raise NeedsLogTime
-                if keys_only:
-                    _clear(record, "value_apart" if record.value_apart else "value")
-                    _clear(record, "metadata")
-                elif record.value_apart:
-                    records.load_value(record, key, view.tables.values)
-                record.key = key
-                self._page_bytes += _size_of(record) + len(value) + _RECORD_FRAME_BYTES
-                count = self._page_records
-                if count == maximum or (count and self._page_bytes > limits.MAX_PAGE_BYTES):
+                if count == maximum:
                     return self._end_page()
-                add(record)
-                if has_index:
-                    add_value(value)
+                if only_counts:  # Other keys take room in the page too, which bounds the work.
+                    response.count += key.rfind(b":") < len(prefix) or any(
+                        entry.index.encode().startswith(prefix) for entry in record.index_entries
+                    )
+                else:
+                    if keys_only:
+                        _clear(record, "value_apart" if record.value_apart else "value")
+                        _clear(record, "metadata")
+                    elif record.value_apart:
+                        records.load_value(record, key, view.tables.values)
+                    record.key = key
+                    self._page_bytes += _size_of(record) + len(value) + _RECORD_FRAME_BYTES
+                    if count and self._page_bytes > limits.MAX_PAGE_BYTES:
+                        return self._end_page()
+                    add(record)
+                    if self._selection.index:
+                        add_value(value)
                 self._page_records, self._last = count + 1, (key, value)
             if must_pause():
                 return False
-        return True
-
-    def _count_collection(self, view: View, must_pause: Callable[[], bool]) -> bool:
-        """Like `_fill`, but only count. Other keys take room too, which bounds the work."""
-        prefix = self._request.prefix
-        maximum = self._request.page_size or limits.DEFAULT_PAGE_RECORDS
-        for row in self._page.rows(view):
-            if row is not None:
-                key, value, record = row
-                if key in self._overdue:
-                    raise NeedsLogTime
-                if self._page_records == maximum:
-                    self._end_page()
-                    break
-                self._counted += key.rfind(b":") < len(prefix) or any(
-                    entry.index.encode().startswith(prefix) for entry in record.index_entries
-                )
-                self._page_records, self._last = self._page_records + 1, (key, value)
-            if must_pause():
-                return False
-        self._response.count = self._counted
         return True
 
     def _end_page(self) -> bool:

@@ -27,19 +27,13 @@ from kvorum.errors import Conflict, InvalidArgument, UniqueViolation
 from kvorum.kv import KV
 from kvorum.limits import DEFAULT_PAGE_RECORDS
 from kvorum.patterns.batch import batch_get
-from kvorum.patterns.collection import bulk
+from kvorum.patterns.collection import bulk, reindexing
 from kvorum.patterns.collection.catalog import Catalog, nested_paths
 from kvorum.patterns.collection.indexes import Index, Schema
 from kvorum.patterns.collection.query import Searches
 from kvorum.patterns.collection.records import Records
 from kvorum.patterns.collection.redefinition import naming_record
-from kvorum.patterns.collection.reindexing import (
-    Difference,
-    Progress,
-    Reindexed,
-    differences,
-    reindex,
-)
+from kvorum.patterns.collection.reindexing import Difference, Progress, Reindexed
 from kvorum.patterns.collection.rules import Value
 from kvorum.patterns.collection.updates import AmbiguousName, Update
 from kvorum.patterns.collection.values import IndexValue
@@ -399,9 +393,8 @@ class Collection(Generic[T]):
             deadline = Deadline.of(self._kv, timeout)
             if index is None:
                 return await self._records.page(size, cursor, deadline.left, keys_only=True)
-            options = {"limit": size, "cursor": cursor, "keys_only": True}
-            rows = await self._search(index, bounds, deadline, options, checks_all=True)
-            return rows.page(JSON)
+            options = {"limit": size, "cursor": cursor, "keys_only": True, "checks_all": True}
+            return (await self._search(index, bounds, deadline, **options)).page(JSON)
 
         async def read_checked(cursor: str | None) -> Page[Any]:
             """Without a type, any entry of a range can show that a bound does not fit."""
@@ -508,7 +501,7 @@ class Collection(Generic[T]):
         refuse_in_transaction(self._kv)
         limit, cursor, must_be_complete = paging(limit, cursor)
         options = {"limit": limit, "distinct": True, "cursor": cursor, "reverse": reverse}
-        rows = await self._search(index, bounds, Deadline.of(self._kv, timeout), options)
+        rows = await self._search(index, bounds, Deadline.of(self._kv, timeout), **options)
         if must_be_complete and not rows.complete:
             raise too_long(_SCAN)
         return rows.page(codec_of(self._type), self._schema)
@@ -577,7 +570,7 @@ class Collection(Generic[T]):
             return await self._records.count(timeout)
         refuse_in_transaction(self._kv)
         options = {"limit": 1, "keys_only": True, "count": True, "distinct": True}
-        return (await self._search(index, bounds, Deadline.of(self._kv, timeout), options)).count
+        return (await self._search(index, bounds, Deadline.of(self._kv, timeout), **options)).count
 
     async def reindex(
         self,
@@ -610,7 +603,7 @@ class Collection(Generic[T]):
         if progress is not None:
             check_function("progress", progress)
         codec = codec_of(self._type)
-        return await reindex(self._catalog, codec, timeout, progress, restart=restart)
+        return await reindexing.reindex(self._catalog, codec, timeout, progress, restart=restart)
 
     async def drop_index(self, index: str, *, timeout: float | None = None) -> bool:
         """Remove an index from the catalog. Return whether the catalog had it.
@@ -634,7 +627,7 @@ class Collection(Generic[T]):
         This reads all values. Records of a complete index can only differ if they were written
         without a check of the catalog, as by `KV.put`. `reindex` with `restart` repairs them.
         """
-        async for found in differences(self._catalog, codec_of(self._type)):
+        async for found in reindexing.differences(self._catalog, codec_of(self._type)):
             yield found
 
     def __repr__(self) -> str:

@@ -9,20 +9,15 @@ import math
 from collections.abc import Callable
 from datetime import datetime
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 from kvorum._toolkit.rows import Rows, read_rows
 from kvorum.codecs import Codec, codec_of
 from kvorum.entry import Page
 from kvorum.errors import IndexIncomplete, InvalidArgument, PermissionDenied
+from kvorum.patterns.collection import coverage
 from kvorum.patterns.collection.bounds import Bounds, in_other_class
 from kvorum.patterns.collection.catalog import Catalog
-from kvorum.patterns.collection.coverage import (
-    LACKS_FLOATS,
-    can_select_float,
-    can_select_none,
-    problem_of,
-)
 from kvorum.patterns.collection.gaps import Gaps
 from kvorum.patterns.collection.rules import Rule
 from kvorum.patterns.collection.values import TYPED, encode, parts_of, time_mismatch
@@ -31,13 +26,8 @@ from kvorum.toolkit import Deadline, enter_event_loop
 
 Arguments = dict[str, Any]
 
-
-class _Plan(NamedTuple):
-    """How to search under one version of the catalog."""
-
-    version: Version
-    selection: Arguments
-    gaps: Gaps | None = None
+_Plan = tuple[Version, Arguments, Gaps | None]
+"""How to search under a version of the catalog: the selection, and the gaps that it could have."""
 
 
 class _Unplanned(Exception):
@@ -55,13 +45,7 @@ class Searches:
         """The classes of bounds that have found records, which saves a further read."""
 
     async def search(
-        self,
-        name: str,
-        bounds: Arguments,
-        deadline: Deadline,
-        options: Arguments,
-        *,
-        checks_all: bool = False,
+        self, name: str, bounds: Arguments, deadline: Deadline, **options: Any
     ) -> Rows:
         """Search an index that the program defines. `options` are those of `KV.list`.
 
@@ -69,6 +53,7 @@ class Searches:
         can show that. The first and the last of the page are compared, or all with `checks_all`.
         """
         catalog, is_count = self._catalog, "count" in options
+        checks_all = options.pop("checks_all", False)
         catalog.schema.index_of(name)
         rule: Rule
 
@@ -81,15 +66,13 @@ class Searches:
                 selection = catalog.schema.selection(name, **converted)
             except InvalidArgument as error:
                 raise InvalidArgument(error.message + rule.contradiction) from None
-            stored, has_no_none = rule.stored, rule.own and rule.own.not_null
-            may_lack = (
-                version.revision and stored.may_have_gaps and (stored.has_gaps or not has_no_none)
-            )
-            if not (may_lack and can_select_none(bounds, len(stored.types) - 1)):
-                return _Plan(version, selection)
-            codec = codec_of(catalog.type)
+            stored, is_not_null = rule.stored, rule.own and rule.own.not_null
+            may_lack = stored.may_have_gaps and (stored.has_gaps or not is_not_null)
+            last, codec = len(stored.types) - 1, codec_of(catalog.type)
+            if not (version.revision and may_lack and coverage.can_select_none(bounds, last)):
+                return version, selection, None
             gaps = Gaps(catalog, version, rule, selection, codec=codec, deadline=deadline)
-            return _Plan(version, selection, gaps)
+            return version, selection, gaps
 
         with catalog.naming_prefixes("--read"):
             while True:
@@ -126,12 +109,12 @@ class Searches:
             return rule
         if (own.unique and not stored.unique) or not stored.complete:
             raise rule.incomplete()
-        is_doubtful = problem_of(rule, bounds, is_count=is_count)
+        is_doubtful = coverage.problem_of(rule, bounds, is_count=is_count)
         if is_doubtful or (rule.model and stored.is_open) or not own.encodes_like(stored):
             if (rules := self._catalog.planned(version)) is None:
                 raise _Unplanned
             rule = next(one for one in rules if one.name == name)
-            if problem := problem_of(rule, bounds, is_count=is_count):
+            if problem := coverage.problem_of(rule, bounds, is_count=is_count):
                 raise rule.incomplete(problem)
         return rule
 
@@ -145,20 +128,20 @@ async def list_index(
 
     def plan_for(version: Version) -> _Plan:
         if (stored := version.indexes.get(name)) is None:
-            return _Plan(version, bounds)
+            return version, bounds, None
         if not stored.complete:
             raise _incomplete(catalog, name)
         rule, selection = Rule(catalog.schema, name, stored, None), bounds
         if stored.is_wrapped:
             texts = {n: b for n, b in bounds.items() if b and isinstance(b, str) and b[0] != TYPED}
-            if bounds.get("value") is None and can_select_float(rule, texts):
-                raise rule.incomplete(LACKS_FLOATS)
+            if bounds.get("value") is None and coverage.can_select_float(rule, texts):
+                raise rule.incomplete(coverage.LACKS_FLOATS)
             converted = Bounds(rule, texts).converted
             selection = bounds | {side: encode(bound, name) for side, bound in converted.items()}
         if not (stored.may_have_gaps and bounds.get("value") is None):
-            return _Plan(version, selection)
+            return version, selection, None
         gaps = Gaps(catalog, version, rule, selection, codec=codec, deadline=deadline)
-        return _Plan(version, selection, gaps)
+        return version, selection, gaps
 
     rows, version = await _read(catalog, plan_for, deadline, options)
     # Another name can be an index that the program maintains itself, on other keys.
@@ -191,7 +174,7 @@ async def _read(
             else:
                 early, rows = {math.inf}, await read(timeout=deadline.left(), **selection)
         except InvalidArgument:  # A cursor can belong to the bounds of a newer version.
-            if plan_for(await catalog.read(deadline)).selection == selection:
+            if plan_for(await catalog.read(deadline))[1] == selection:
                 raise
             continue
         if (version := catalog.adopt(rows.companion())) is not known:
