@@ -58,7 +58,7 @@ KNOWN_SEEDS: Final = {
     "install-what-is-older": 75,
     "install-without-clients": 10,
     "join-the-sent-request": 0,
-    "keep-a-copy-after-a-write": 117,
+    "keep-a-copy-after-a-write": 151,
     "keep-an-overtaken-read": 50,
     "keep-the-databases": 14,
     "keep-the-first-expiry": 1,
