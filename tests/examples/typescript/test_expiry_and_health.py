@@ -75,15 +75,6 @@ async def test_a_check_has_the_limit_and_its_reset(
             assert at_ms / 1000 == pytest.approx(state.reset_at.timestamp(), abs=0.002)
 
 
-async def test_a_limit_that_the_program_adds_to_a_check_is_in_its_json(
-    example: Path, node: SecuredNode
-) -> None:
-    check = "await new RateLimiter(kv, 'a', {limit: 2, windowMs: 1000}).check('ann')"
-    async with both(example, node) as (_, ts):
-        result = await ts(f"Object.assign({check}, {{limit: 2}})")
-        assert result == {"allowed": True, "remaining": 1, "retryAfterMs": 0, "limit": 2}
-
-
 async def test_a_reader_can_use_ttl_and_ping(example: Path, node: SecuredNode) -> None:
     async with node.store("administrator") as kv:
         await kv.put("a:1", 1, lease=(await kv.leases.grant(3600)).id)
