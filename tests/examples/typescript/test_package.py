@@ -119,11 +119,13 @@ async def test_pnpm_installs_from_git(node: SecuredNode, tmp_path: Path) -> None
     project.mkdir()
     (project / "package.json").write_text("{}")
     (project / "main.mjs").write_text(PROGRAM)
-    [command] = re.findall(r"^    (pnpm add .*)", README, re.M)
-    command = command.replace("$URL", checkout.as_uri()).replace("$TAG", "v1").replace('"', "")
+    [(source, command)] = re.findall(r"^    source=(.*)\n    (pnpm add .*)", README, re.M)
     git = "git -c user.name=test -c user.email=test@example.org"
-    for words in ("init", "add .", "commit -m first", "tag v1"):
+    for words in ("init", "add .", "commit -m first"):
         await asyncio.to_thread(run, checkout, f"{git} {words}")
+    commit = (await asyncio.to_thread(run, checkout, "git rev-parse HEAD")).strip()
+    source = source.replace("$URL", checkout.as_uri()).replace("$COMMIT", commit)
+    command = command.replace("$source", source).replace('"', "")
     install = f"npx --yes {command.replace('pnpm', 'pnpm@10', 1)} --store-dir {tmp_path}/store"
     await asyncio.to_thread(run, project, install)
     printed = await asyncio.to_thread(run, project, "node main.mjs", **variables_of(node))
