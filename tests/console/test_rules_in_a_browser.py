@@ -280,6 +280,20 @@ async def test_rules_survive_explain(visit: Visit, local: KV) -> None:
     assert await page.evaluate("sessionStorage.length") == 0
 
 
+async def test_a_draft_does_not_look_saved_after_a_reload(visit: Visit, local: KV) -> None:
+    await FeatureFlags(local).set("a", percentage=5)
+    page = (await visit("/flags/flag?name=a", kv=local)).page
+    percentage = page.locator("[name=percentage]")
+    stored = await percentage.input_value()
+    await percentage.fill("50")
+    await page.reload()
+    await expect(percentage).to_have_value("50")
+    await expect(page.get_by_text("This form has your earlier input")).to_be_visible()
+    await button(page, "Discard").click()
+    await expect(percentage).to_have_value(stored)
+    await expect(page.get_by_text("This form has your earlier input")).to_have_count(0)
+
+
 async def test_rules_survive_an_outage(visit: Visit, store: KV, guarded: GuardedCluster) -> None:
     await FeatureFlags(store).set("a")
     page = (await visit("/flags/flag?name=a", timeout=1)).page

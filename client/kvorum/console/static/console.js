@@ -208,6 +208,20 @@ function fill(form, draft) {
     });
   }
   form.setAttribute("data-edited", "");
+  if (!form.querySelector(".draft")) form.prepend(draftNotice(form));
+}
+
+/** Without it, the typed text would look like the stored one, even after a reload. */
+function draftNotice(form) {
+  const [notice, discard] = ["p", "button"].map((tag) => document.createElement(tag));
+  notice.className = "draft notice info";
+  Object.assign(discard, { type: "button", className: "small", textContent: "Discard" });
+  discard.onclick = () => {
+    form.removeAttribute("data-edited");
+    location.reload();
+  };
+  notice.append("This form has your earlier input, which may not be saved. ", discard);
+  return notice;
 }
 
 function restoreDrafts() {
