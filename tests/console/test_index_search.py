@@ -41,7 +41,11 @@ async def test_records_are_found_by_a_value_or_its_beginning_in_pages(
     site: httpx.AsyncClient, kv: KV, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(indexes, "PAGE_CHILDREN", 1)
-    await fill(kv, domain=Index(lambda user: user["mail"].partition("@")[2]))
+    await fill(
+        kv,
+        domain=Index(lambda user: user["mail"].partition("@")[2]),
+        pair=Index(lambda user: (user["city"], user["age"])),
+    )
     for search, expected in {
         ("mail", " ANN@a.org "): "0",
         ("mail", "ann"): "",
@@ -54,6 +58,9 @@ async def test_records_are_found_by_a_value_or_its_beginning_in_pages(
         ("place", "Ro", "beginning"): "021",
         ("code", "42"): "012",
         ("domain", "b.org"): "2",
+        ("pair", "Rome"): "02",
+        ("pair", "Rome, 370"): "2",
+        ("pair", "Ro", "beginning"): "021",
     }.items():
         page, found = await find(site, *search), ""
         while True:

@@ -31,6 +31,8 @@ _TYPES: Final = {
     "decimal": "a number",
 }
 _PLAIN_EXPONENTS: Final = range(-20, 21)
+_MAX_UNTYPED_PARTS: Final = 5
+"""Each number among them doubles the lists of a search."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,12 +98,14 @@ def expectation(index: StoredIndex) -> str:
 
 
 def _ranges(index: StoredIndex, typed: str, is_beginning: bool) -> list[tuple[bytes, bytes]]:
-    given = typed.split(",", max(len(index.types) - 1, 0))
-    parts = [text.parse_name(part.strip()) for part in given]
     ranges = set()
-    for reading in product(*map(_readings, parts, index.types or (None,))):
-        with suppress(InvalidArgument):
-            ranges.add(index.range_of(reading, is_beginning=is_beginning))
+    # A function without a type can return one value, or a tuple.
+    for types in [index.types] if index.types else [(None,), (None,) * _MAX_UNTYPED_PARTS]:
+        parts = [text.parse_name(part.strip()) for part in typed.split(",", len(types) - 1)]
+        for reading in product(*map(_readings, parts, types)):
+            with suppress(InvalidArgument):
+                is_tuple = len(types) > 1
+                ranges.add(index.range_of(reading, is_beginning=is_beginning, is_tuple=is_tuple))
     if not ranges:
         advice = ". Only text can be found by its beginning" if is_beginning else ""
         raise InvalidArgument(expectation(index) + advice)

@@ -32,11 +32,16 @@ class StoredIndex:
         self.may_have_gaps: Final = _definition.may_have_gaps
         """Whether a record with None in a later field may lack its entry."""
 
-    def range_of(self, parts: Sequence[Any], *, is_beginning: bool = False) -> tuple[bytes, bytes]:
+    def range_of(
+        self, parts: Sequence[Any], *, is_beginning: bool = False, is_tuple: bool = False
+    ) -> tuple[bytes, bytes]:
         """Return `start` and `end` for `KV.list`, which select the values with these first parts.
 
         With `is_beginning`, the last part is the beginning of a text, a date or a UUID. Raises
         `InvalidArgument` if a part has another type than the index.
+
+        Without `types`, the catalog does not say whether a function returns tuples. With
+        `is_tuple`, a single part then selects the tuples that begin with it.
         """
         lenient, last = dict.fromkeys(self._definition.lenient_positions), len(parts) - 1
         converted = [
@@ -45,7 +50,7 @@ class StoredIndex:
             else self._definition.convert_part(part, at, self.name, lenient)
             for at, part in enumerate(parts)
         ]
-        is_tuple = max(len(self.types), len(parts)) > 1
+        is_tuple = is_tuple or max(len(self.types), len(parts)) > 1
         stored = values.encode(tuple(converted) if is_tuple else converted[0], self.name)
         if is_beginning:  # In a tuple, NUL ends a text. UTF-8 never has the byte \xff.
             start = encode_bound(stored.removesuffix("\0"))
