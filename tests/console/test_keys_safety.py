@@ -103,6 +103,30 @@ async def test_a_session_can_be_ended_but_not_written(web: httpx.AsyncClient, me
     assert (await sessions.get(token), len(await memory.list())) == (None, 0)
 
 
+@pytest.mark.parametrize(
+    ("key", "is_login"),
+    [
+        ("sessions::1:django.contrib.sessions.cachek3v9x0q7m2n8b5c1z4l6j0h9g8f7d6s5", True),
+        ("sessions:session:Zq3-Xk9_Lm2Vb7Rt5Yw1Nc8Hd4Jf6Gs0PaUeIoTy-Kx", True),
+        ("expiring:sessions:Zq3-Xk9_Lm2Vb7Rt5Yw1Nc8Hd4Jf6Gs0", True),
+        ("chat:session:3f1c2b9e-7a44-4c0e-9d53-0a1b2c3d4e5f", False),
+    ],
+)
+async def test_a_logout_of_django_flask_or_express_is_not_undone(
+    web: httpx.AsyncClient, memory: KV, key: str, is_login: bool
+) -> None:
+    login = await memory.put(key, {"user": "ann"}, ttl=600)
+    form = NEW | {"key": key, "restored": login, "at": login}
+    emptied = await memory.put(key, {}, ttl=600)
+    await web.post("/record/restore", data=form | {"revision": emptied})
+    history = await web.get("/record/history", params={"key": key, "reveal": 1})
+    assert ((await memory.get(key)).value == {}) == is_login
+    assert ("/record/restore" not in history.text) == is_login
+    await memory.delete(key)
+    await web.post("/record/edit", data=form | {"revision": 0})
+    assert await memory.exists(key) != is_login
+
+
 async def test_a_ttl_is_changed_only_as_it_was_shown(site: httpx.AsyncClient, kv: KV) -> None:
     async def forms() -> list[dict[str, str]]:
         return hidden_fields(await site.get("/record?key=a"), "/record/ttl")

@@ -32,7 +32,12 @@ from kvorum.console.pages.addresses import (
     trail,
     ttl_in,
 )
-from kvorum.console.pages.guards import home_if_foreign, require_home, require_ordinary
+from kvorum.console.pages.guards import (
+    home_if_foreign,
+    require_home,
+    require_ordinary,
+    require_restorable,
+)
 from kvorum.console.records import values, versions
 from kvorum.console.records.differences import compare
 from kvorum.console.records.values import Format
@@ -111,6 +116,7 @@ async def save(request: Request) -> Response:
                 if like is None:
                     await versions.put(kv, key, value, ttl=ttl, exists=False)
                 elif current is None:
+                    require_restorable(like)
                     lost = await recreate(request, like, value, form)
                 else:
                     await versions.replace(kv, like, value, revision=revision)

@@ -5,7 +5,7 @@ from starlette.requests import Request
 from kvorum import Entry
 from kvorum.console import text
 from kvorum.console.context import Form, console_of
-from kvorum.console.records.pattern_keys import Pattern, pattern_of, protector_of
+from kvorum.console.records.pattern_keys import Pattern, is_login, pattern_of, protector_of
 from kvorum.errors import InvalidArgument
 from kvorum.toolkit import partition_of
 
@@ -20,6 +20,11 @@ def require_ordinary(key: bytes, like: Entry[bytes] | None, ttl: float | None = 
 
 def require_deletable(entry: Entry[bytes]) -> None:
     _refuse(protector_of(entry))
+
+
+def require_restorable(old: Entry[bytes]) -> None:
+    if is_login(old.key):
+        raise InvalidArgument("a session cannot be restored, because that could undo a logout")
 
 
 def _refuse(pattern: Pattern | None) -> None:

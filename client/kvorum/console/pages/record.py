@@ -29,9 +29,10 @@ from kvorum.console.pages.guards import (
     require_deletable,
     require_home,
     require_ordinary,
+    require_restorable,
 )
 from kvorum.console.records import indexes, values, versions
-from kvorum.console.records.pattern_keys import pattern_of
+from kvorum.console.records.pattern_keys import is_login, pattern_of
 from kvorum.errors import Conflict, InvalidArgument
 from kvorum.patterns.collection import StoredIndex
 
@@ -150,6 +151,7 @@ async def history(request: Request) -> Response:
         "record_history.html",
         current=current,
         store_time=store_time,
+        is_login=is_login(key),
         versions=found,
         at=at,
         **await _frame(request, key, expires=expires, secret=secret),
@@ -163,6 +165,7 @@ async def restore(request: Request) -> Response:
     old = await versions.read_version(kv, key, number_in(form, "at") or None)
     if old is not None and old.revision == number_in(form, "restored"):
         require_ordinary(key, old, ttl_in(form))
+        require_restorable(old)
         lost = ""
         with suppress(Conflict):
             if revision := number_in(form, "revision"):

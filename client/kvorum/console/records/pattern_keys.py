@@ -18,6 +18,12 @@ _RULES: Final = [
     (kind, parts, re.compile(f"{prefix.format('(?P<name>[^:]+)')}(?:{parts.rest})", re.DOTALL))
     for kind, prefix, parts in PARTS
 ]
+_LOGIN: Final = re.compile(
+    r":django\.contrib\.sessions\."
+    r"|:session:[\w-]{43}$"  # Flask-Session
+    r"|^expiring:sessions:[\w-]{32}$",  # express-session
+    re.ASCII,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +43,11 @@ def pattern_of(key: Key, *, expires: bool) -> Pattern | None:
             name, job = keys.unescape(found["name"]), found.groupdict().get("job", "")
             return Pattern(_NOUNS.get(kind, kind), name, parts.may_be_deleted, job)
     return None
+
+
+def is_login(key: Key) -> bool:
+    """Whether it is the session of a web framework, whose earlier value would undo a logout."""
+    return _LOGIN.search(decode_key(encode_bound(key))) is not None
 
 
 def protector_of(entry: Entry[Any]) -> Pattern | None:
