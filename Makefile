@@ -51,12 +51,12 @@ shop: $(call with,examples)  ## Start the example, a bookshop, with a worker and
 
 ##@ Checks and tests
 
-# Biome formats and lints examples/typescript. Only continuous integration insists on npm.
+# Biome formats and lints the TypeScript. Only continuous integration insists on npm.
 BIOME_VERSION := 2.6.12
 BIOME := $(VENV)/biome-$(BIOME_VERSION)/node_modules/.bin/biome
 WITH_BIOME := $(if $(or $(REQUIRE_NPM),$(shell command -v npm)),$(BIOME))
-biome = $(if $(WITH_BIOME),cd examples/typescript && ../../$(BIOME) check --error-on-warnings $(1),\
-	@echo "npm is not installed, so the format and the lint rules of examples/typescript are left out.")
+biome = $(if $(WITH_BIOME),$(BIOME) check --error-on-warnings $(1),\
+	@echo "npm is not installed, so the format and the lint rules of the TypeScript are left out.")
 
 $(BIOME): | $(BIN)/python
 	npm install --prefix $(VENV)/biome-$(BIOME_VERSION) --no-audit --no-fund --ignore-scripts @biomejs/biome@$(BIOME_VERSION)
@@ -132,7 +132,7 @@ test-all: $(call with,test-all)  ## Run all tests
 coverage: setup  ## Measure the branch coverage of the client library, and fail below 95 %
 	# pytest would import the plugin of kvorum before the measurement begins, so it is disabled.
 	$(BIN)/python -m pytest $(PYTEST_OPTIONS) --quiet -p no:kvorum --cov --cov-report=term --cov-report=json:.coverage.json \
-		tests/conformance tests/client tests/patterns tests/integrations
+		tests/conformance tests/client tests/_tools/admin tests/patterns tests/integrations
 	@$(BIN)/python -c 'import json; covered = json.load(open(".coverage.json"))["totals"]["percent_branches_covered"]; \
 		print(f"branches alone: {covered:.1f} %"); raise SystemExit(covered < 95)'
 
@@ -157,7 +157,7 @@ $(BIN)/etcd-%: tools/support/go.py | $(call with,test-all)
 
 test-outside: $(call with,test-all) $(BIN)/etcd-server $(BIN)/etcd-etcdctl  ## Run programs for etcd with the gateway; needs Go, PostgreSQL and Kubernetes
 	ETCD_PROGRAM=$(abspath $(BIN)/etcd-server) ETCDCTL=$(abspath $(BIN)/etcd-etcdctl) $(BIN)/python -m pytest tests/outside \
-		tests/etcd/test_differential.py tests/etcd/server/test_etcdctl.py tests/kubernetes/test_on_kvorum.py
+		tests/_tools/etcd/test_differential.py tests/_tools/etcd/server/test_etcdctl.py tests/kubernetes/test_on_kvorum.py
 
 test-newest:  ## Run all tests with the newest versions of all packages, in a separate environment
 	$(PYTHON) -m venv --clear .venv-newest
@@ -167,7 +167,7 @@ test-newest:  ## Run all tests with the newest versions of all packages, in a se
 	.venv-newest/bin/python -m pytest $(SERIAL_TEST)
 
 # These tests depend on how gRPC handles forks, threads and the end of a process.
-GRPC_TESTS := $(patsubst %,tests/client/runtime/test_%.py,forks gevent shutdown event_loops instrumentation unannounced_forks) \
+GRPC_TESTS := $(patsubst %,tests/client/base/test_%.py,forks gevent shutdown event_loops instrumentation unannounced_forks) \
 	tests/client/transport/test_blocking_sessions.py
 
 test-newest-grpc: $(call with,test-all)  ## Run the tests of forks, threads and shutdown with the newest grpcio and protobuf
@@ -181,15 +181,15 @@ LOWEST := $(VENV)/lowest
 # An old msgpack accepts one of the damaged values, a timestamp with too many nanoseconds.
 # The oldest typer words one error differently. limits 3 has no sliding window counter, and the
 # oldest python-dotenv is refused for .env files.
-LOWEST_TESTS := tests/integrations tests/console/test_app.py tests/etcd/server/test_json_api.py \
-	$(patsubst %,tests/cli/%.py,test_app test_certs test_lock data/test_data nodes/test_node_command) \
-	tests/importer/test_importing.py tests/client/test_codecs.py tests/client/test_package.py \
+LOWEST_TESTS := tests/integrations tests/_tools/console/test_app.py tests/_tools/etcd/server/test_json_api.py \
+	$(patsubst %,tests/_tools/cli/%.py,test_app test_certs test_lock data/test_data nodes/test_node_command) \
+	tests/_tools/importer/test_importing.py tests/client/test_codecs.py tests/client/test_package.py \
 	tests/node/process tests/node/observability/test_admin_port.py tests/patterns/queue/test_queue_schedules.py \
 	--deselect tests/client/test_codecs.py::test_a_value_of_another_type_is_a_decode_error_with_its_key \
-	--deselect 'tests/importer/test_importing.py::test_gzip_is_unpacked[A=1' \
-	--deselect 'tests/importer/test_importing.py::test_an_unsupported_format_is_explained[title' \
+	--deselect 'tests/_tools/importer/test_importing.py::test_gzip_is_unpacked[A=1' \
+	--deselect 'tests/_tools/importer/test_importing.py::test_an_unsupported_format_is_explained[title' \
 	-k 'not (sliding_window- or sliding-window or an_env_file)' \
-	--deselect 'tests/cli/nodes/test_node_command.py::test_an_invalid_setting_is_explained[unknown-option]' \
+	--deselect 'tests/_tools/cli/nodes/test_node_command.py::test_an_invalid_setting_is_explained[unknown-option]' \
 	--deselect tests/integrations/test_django_cache.py::test_sessions \
 	--deselect tests/integrations/test_django_sessions.py::test_a_session_that_was_not_read_is_not_overwritten
 

@@ -20,7 +20,7 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
-from kvorum._platform.poller import prepare_poller
+from kvorum._base.platform.poller import prepare_poller
 from tests.support import ports
 from tests.support.cluster import clusters
 
@@ -41,7 +41,7 @@ LONGEST_FILES = (
 """These begin first. Otherwise, all workers but one would be idle at the end."""
 
 MEMORY = Path("/dev/shm")
-IN_MEMORY = ("apply/", "cli/", "importer/", "node/", "patterns/")
+IN_MEMORY = ("_tools/apply/", "_tools/cli/", "_tools/importer/", "node/", "patterns/")
 """These tests open thousands of databases, and would wait for several syncs each time."""
 
 # Container images often forbid Python to write compiled modules. Each of the many processes that

@@ -67,16 +67,15 @@ NODE_LAYERS = (
 CLIENT_LAYERS = (
     "limits",
     "errors",
-    "advice",
     "units",
-    "_platform",
-    "_shared",
+    "_base",
+    "_base.platform",
+    "_base.protocol",
+    "_base.security",
+    "_base.network",
+    "_base.threads",
     "entry",
-    "verification",
     "keys",
-    "security",
-    "_shared.network",
-    "_threads",
     "_transport",
     "durations",
     "codecs",
@@ -91,29 +90,29 @@ CLIENT_LAYERS = (
     "leases",
     "sync",
     "toolkit",
-    "_toolkit",
     "opening",
     "__init__",
-    "admin",
-    "monitoring",
-    "access",
-    "json_lines",
     "patterns",
     "integrations",
-    "console",
-    "etcd",
-    "local_cluster",
+    "_tools",
+    "_tools.advice",
+    "_tools.admin",
+    "_tools.monitoring",
+    "_tools.json_lines",
+    "_tools.console",
+    "_tools.etcd",
+    "_tools.local_cluster",
+    "_tools.cli_base",
+    "_tools.importer",
+    "_tools.apply",
+    "_tools.cli",
     "testing",
-    "_cli_base",
-    "_importer",
-    "_apply",
-    "cli",
     "__main__",
 )
 """The same for client/kvorum. `__init__` stands for names such as `kvorum.KV`."""
 
 
-BASE = set(CLIENT_LAYERS[: CLIENT_LAYERS.index("_shared") + 1]) | {"security", "_shared.network"}
+BASE = set(CLIENT_LAYERS[: CLIENT_LAYERS.index("_base.threads")]) - {"_base"}
 """The layers that client and node share."""
 
 
@@ -155,27 +154,26 @@ def test_a_module_imports_only_from_lower_layers(package: Path, layers: tuple[st
     assert upward == set()
 
 
-def test_the_base_imports_nothing_else_from_the_client() -> None:
-    """The node uses the base too, and must not depend on the rest of the client through it."""
-    used = {
-        layer
-        for path in sources(CLIENT / "_platform", CLIENT / "_shared", CLIENT / "security")
-        for layer in imported_layers(path, "kvorum", CLIENT_LAYERS)
-    }
-    assert used <= BASE
+def test_a_name_without_an_underscore_is_in_the_manual() -> None:
+    """A reader can then tell from a path whether programs may import it."""
+    manual = "\n".join(page.read_text("utf-8") for page in (ROOT / "docs").rglob("*.md"))
+    names = {path.relative_to(CLIENT).with_suffix("").parts[0] for path in sources(CLIENT)}
+    public = {name for name in names if not name.startswith("_")}
+    assert public - set(re.findall(r"\bkvorum\.(\w+)", manual)) == set()
+    assert [path.name for path in CLIENT.glob("toolkit/[!_]*.py")] == []
 
 
 def test_the_node_imports_only_the_base_from_the_client() -> None:
     """Its commands also use the options and the output of the command line."""
     shared = ["console", "durations", "options", "paths", "root", "snapshot_view", "text"]
     allowed = {f"kvorum.{layer}" for layer in BASE}
-    for_commands = allowed | {f"kvorum._cli_base.{name}" for name in shared}
+    for_commands = allowed | {f"kvorum._tools.cli_base.{name}" for name in shared}
     wrong = {
         f"{path.relative_to(NODE)} imports {module}"
         for path in sources(NODE)
         for module in imports(path)
         if is_under(module, "kvorum")
-        and module not in ("kvorum", "kvorum._cli_base")  # the imported names are checked
+        and module not in ("kvorum", "kvorum._tools.cli_base")  # the imported names are checked
         and not any(
             is_under(module, package)
             for package in (for_commands if NODE / "commands" in path.parents else allowed)
@@ -200,7 +198,10 @@ def test_the_client_imports_the_node_only_for_embedded_stores_and_its_commands()
         "shared_directory/guest",
     )
     backends = {CLIENT / f"_transport/{name}.py" for name in names}
-    commands = {CLIENT / "cli/nodes/node_commands.py", CLIENT / "cli/data/directory_status.py"}
+    commands = {
+        CLIENT / "_tools/cli/nodes/node_commands.py",
+        CLIENT / "_tools/cli/data/directory_status.py",
+    }
     assert importing == backends | commands
 
 
@@ -217,7 +218,6 @@ PUBLIC = (
     "kvorum.limits",
     "kvorum.model",
     "kvorum.namespaces",
-    "kvorum.security",
     "kvorum.sync",
     "kvorum.toolkit",
     "kvorum.transaction",
@@ -250,13 +250,13 @@ def imports_outside_the_api(path: Path) -> set[str]:
         for name in imports(path)
         if name not in public_api()
         and not is_under(name, "kvorum.patterns")
-        and not is_under(name, "kvorum._shared.lazy_names")  # must not load the toolkit
+        and not is_under(name, "kvorum._base.protocol.lazy_names")  # must not load the toolkit
         and name.partition(".")[0] not in {*sys.stdlib_module_names, "cronsim", "watchfiles"}
     }
 
 
 def test_the_toolkit_is_frozen() -> None:
-    """Each of its names is promised forever. Put a new helper into kvorum._toolkit."""
+    """Each of its names is promised forever. Leave a new helper out of `__all__`."""
     assert len(import_module("kvorum.toolkit").__all__) == 62
 
 
@@ -267,7 +267,7 @@ def test_patterns_use_only_the_public_api_and_the_private_toolkit() -> None:
         f"{path.relative_to(ROOT)} imports {name}"
         for path in paths
         for name in imports_outside_the_api(path)
-        if not is_under(name, "kvorum._toolkit")
+        if not is_under(name, "kvorum.toolkit")
     }
     assert private == set()
     wrong = [
@@ -290,9 +290,14 @@ def test_integrations_use_the_public_api_where_it_exists() -> None:
         # The option `circuit_breaker` of a store has the same implementation.
         "circuit_breaker.py": ("kvorum._transport.circuit_breaker",),
     }
-    annotations = {"kvorum.security.connection", "kvorum.security.connection.TokenSource"}
+    annotations = {
+        "kvorum._base.security",
+        "kvorum._base.security.TLS",
+        "kvorum._base.security.connection",
+        "kvorum._base.security.connection.TokenSource",
+    }
     for path in sources(CLIENT / "integrations"):
-        allowed = ("kvorum.integrations", "kvorum._toolkit", *exceptions.get(path.name, ()))
+        allowed = ("kvorum.integrations", "kvorum.toolkit", *exceptions.get(path.name, ()))
         private = {
             name
             for name in imports_outside_the_api(path) - annotations
@@ -304,40 +309,40 @@ def test_integrations_use_the_public_api_where_it_exists() -> None:
 
 def test_the_console_uses_only_the_public_api() -> None:
     """It is a client like any other program, so it cannot bypass a permission."""
-    packages = ("console", "advice", "access", "admin", "monitoring", "json_lines")
-    allowed = tuple(f"kvorum.{name}" for name in packages)
+    packages = ("console", "advice", "admin", "monitoring", "json_lines")
+    allowed = tuple(f"kvorum._tools.{name}" for name in packages)
     private = {
         f"{path.relative_to(ROOT)} imports {name}"
-        for path in sources(CLIENT / "console")
+        for path in sources(CLIENT / "_tools/console")
         for name in imports_outside_the_api(path)
         if name.startswith(("kvorum", "grpc", "google"))
         and not any(is_under(name, package) for package in allowed)
     }
     assert private == set()
-    assert offenders(sources(CLIENT / "console"), "pickle", "marshal", "shelve") == []
+    assert offenders(sources(CLIENT / "_tools/console"), "pickle", "marshal", "shelve") == []
 
 
 def test_the_services_of_the_etcd_gateway_use_only_the_public_api() -> None:
     """They cannot bypass a permission, and work with every target and every transport."""
-    allowed = ("kvorum.etcd", "kvorumpb.etcd", "google.protobuf")
+    allowed = ("kvorum._tools.etcd", "kvorumpb.etcd", "google.protobuf")
     private = {
         f"{path.relative_to(ROOT)} imports {name}"
-        for path in CLIENT.glob("etcd/*.py")
+        for path in CLIENT.glob("_tools/etcd/*.py")
         for name in imports_outside_the_api(path)
-        if is_under(name, "kvorum.etcd.server")
+        if is_under(name, "kvorum._tools.etcd.server")
         or not any(is_under(name, package) for package in allowed)
     }
     assert private == set()
 
 
 def test_a_group_of_commands_imports_no_other_group() -> None:
-    """Code that two groups need belongs to _cli_base. cli/common only keeps old import paths."""
-    packages = {path.parent.name for path in CLIENT.glob("cli/*/__init__.py")}
-    assert packages == {"common", "cluster", "data", "nodes", "patterns", "security"}
+    """Code that two groups need belongs to cli_base/."""
+    packages = {path.parent.name for path in CLIENT.glob("_tools/cli/*/__init__.py")}
+    assert packages == {"cluster", "data", "nodes", "patterns", "security"}
     for package in packages:
         names = {"app", "commands", *packages} - {package}
-        others = [f"kvorum.cli.{name}" for name in names]
-        assert offenders(sources(CLIENT / "cli" / package), *others) == []
+        others = [f"kvorum._tools.cli.{name}" for name in names]
+        assert offenders(sources(CLIENT / "_tools/cli" / package), *others) == []
 
 
 def test_what_commands_of_the_node_use_from_the_command_line_needs_only_the_base() -> None:
@@ -346,15 +351,21 @@ def test_what_commands_of_the_node_use_from_the_command_line_needs_only_the_base
         *("completion", "infer_value", "membership", "namespace_option"),
         *("namespace_view", "node_view", "part_file", "partitions", "store", "transfer_view"),
     )
-    paths = [path for path in sources(CLIENT / "_cli_base") if path.stem not in only_for_clients]
-    assert offenders(paths, *(f"kvorum._cli_base.{name}" for name in only_for_clients)) == []
+    paths = [
+        path for path in sources(CLIENT / "_tools/cli_base") if path.stem not in only_for_clients
+    ]
+    assert offenders(paths, *(f"kvorum._tools.cli_base.{name}" for name in only_for_clients)) == []
     for path in paths:
-        assert imported_layers(path, "kvorum", CLIENT_LAYERS) <= {"_cli_base", *BASE}, path
+        assert imported_layers(path, "kvorum", CLIENT_LAYERS) <= {
+            "_tools.cli_base",
+            "_tools.advice",
+            *BASE,
+        }, path
 
 
 def test_the_local_cluster_does_not_use_the_terminal() -> None:
     """It also runs inside the tests of users, through the pytest plugin."""
-    paths = sources(CLIENT / "local_cluster", CLIENT / "testing")
+    paths = sources(CLIENT / "_tools/local_cluster", CLIENT / "testing")
     assert offenders(paths, "rich", "typer", "sys.stdout", "sys.stderr") == []
     printing = [
         f"{path.relative_to(ROOT)}:{node.lineno}"

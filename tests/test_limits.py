@@ -359,6 +359,7 @@ HERE: Final[dict[str, Callable[..., object]]] = {
 }
 
 _WORK: Final = "tests.node.machine.test_bounded_work"
+_ETCD = "tests._tools.etcd"
 _EMBEDDED, _TRANSPORT = "tests.client.embedded", "tests.client.transport"
 _LEASES: Final = "tests.node.machine.test_key_leases"
 _CLIENTS: Final = "tests.node.machine.test_clients.TestForgotten"
@@ -369,22 +370,22 @@ ELSEWHERE: Final = {
             *("MAX_INPUT_BYTES", "MAX_SHELL_WORD_CHARACTERS", "MAX_SHELL_WORDS"),
             *("MAX_IMPORT_JSON_CHARACTERS", "MAX_IMPORT_FIELDS", "MAX_SETTINGS_FILE_BYTES"),
         ),
-        "tests.cli.test_input_limits.test_input_beyond_a_limit_is_refused",
+        "tests._tools.cli.test_input_limits.test_input_beyond_a_limit_is_refused",
     ),
     **dict.fromkeys(
         ("MAX_NAMESPACE_NAME_CHARACTERS", "MAX_REPLICAS", "MAX_PARTITIONS", "MAX_GROUPS"),
         "tests.node.namespaces.test_settings.test_a_namespace_beyond_a_limit_is_refused",
     ),
-    "MAX_ETCD_OPERATIONS": "tests.etcd.test_services.test_the_number_of_operations_is_limited",
-    "MAX_ETCD_RANGE_BYTES": "tests.etcd.test_services.test_the_size_of_a_range_is_limited",
-    "MAX_ETCD_RUNNING_BYTES": "tests.etcd.server.test_calls.test_running_calls_are_limited",
-    "MAX_ETCD_JSON_REQUESTS": "tests.etcd.server.test_json_api.test_bad_requests_are_refused",
+    "MAX_ETCD_OPERATIONS": f"{_ETCD}.test_services.test_the_number_of_operations_is_limited",
+    "MAX_ETCD_RANGE_BYTES": f"{_ETCD}.test_services.test_the_size_of_a_range_is_limited",
+    "MAX_ETCD_RUNNING_BYTES": f"{_ETCD}.server.test_calls.test_running_calls_are_limited",
+    "MAX_ETCD_JSON_REQUESTS": f"{_ETCD}.server.test_json_api.test_bad_requests_are_refused",
     "MAX_ETCD_JSON_VALUES": (
-        "tests.etcd.server.test_json_api"
+        f"{_ETCD}.server.test_json_api"
         ".test_a_body_with_too_many_values_is_refused_before_it_is_parsed"
     ),
-    "MAX_ETCD_SILENT_SECONDS": "tests.etcd.server.test_json_api.test_silent_connections_are_closed",
-    "MAX_ETCD_TOKENS": "tests.etcd.server.test_users.test_connections_for_tokens_are_limited",
+    "MAX_ETCD_SILENT_SECONDS": f"{_ETCD}.server.test_json_api.test_silent_connections_are_closed",
+    "MAX_ETCD_TOKENS": f"{_ETCD}.server.test_users.test_connections_for_tokens_are_limited",
     "MAX_GUEST_COPIES_BYTES": f"{_EMBEDDED}.test_guest_copies.test_the_memory_of_copies_is_limited",
     "MAX_LEASES": f"{_LEASES}.test_the_number_of_leases_is_limited",
     "MAX_LEASE_KEYS": f"{_LEASES}.test_a_full_lease_expires_at_one_revision",

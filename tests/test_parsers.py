@@ -13,10 +13,10 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from kvorum._calls.target import Cluster, parse_target
-from kvorum._importer.formats import Format
-from kvorum._importer.reader import Options, Reader
+from kvorum._tools.importer.formats import Format
+from kvorum._tools.importer.reader import Options, Reader
+from kvorum._tools.json_lines import records
 from kvorum.errors import Compacted, FutureRevision, InvalidArgument, InvalidCursor, InvalidTarget
-from kvorum.json_lines import records
 from kvorum_node.machine import Machine, cursor
 from kvorum_node.machine.steps import always
 from kvorum_node.raft.types import GroupId

@@ -15,7 +15,7 @@ import typer.main
 from typer.core import TyperGroup
 
 from kvorum import limits, open_sync
-from kvorum.cli.app import app
+from kvorum._tools.cli.app import app
 from kvorum.patterns import sync
 from tests.support.client import targets as stores
 from tests.support.pages import (
@@ -52,7 +52,7 @@ WITHOUT_PROGRAMS = {
     *("docs/console.md", "docs/etcd.md", "docs/other-languages.md", "docs/patterns/protocol.md"),
     *("docs/glossary.md", "docs/faq.md", "docs/changelog.md", "docs/writing-a-client.md"),
     "docs/java.md",  # tests/e2e/connections/test_java.py runs its code
-    "docs/node-js.md",  # tests/examples/typescript runs its code
+    "docs/node-js.md",  # tests/typescript runs its code
     "docs/django.md",  # tests/e2e/local/test_install.py runs its files
     *(
         page
@@ -245,7 +245,7 @@ def test_the_diagram_and_the_tables_of_the_layers_have_every_package() -> None:
         f"{path.parent.name}/"
         for root in ("client/kvorum", "node/kvorum_node")
         for path in (ROOT / root).glob("*/__init__.py")
-    } - {"calls/"}  # It only keeps an import path for old pickles.
+    }
     assert set(re.findall(r'[> ](\w+/)[,"]', diagram)) == packages
     assert [package for package in packages if f"`{package}`" not in overview] == []
 

@@ -97,19 +97,19 @@ def test_rocksdb_is_known_to_one_package() -> None:
 
 def test_the_differences_between_systems_are_in_one_file() -> None:
     """Only Linux is tested, so a function that macOS or Windows lacks would go unnoticed."""
-    paths = [path for path in sources(CLIENT, NODE) if path != CLIENT / "_platform/system.py"]
+    paths = [path for path in sources(CLIENT, NODE) if path != CLIENT / "_base/platform/system.py"]
     assert offenders(paths, "fcntl", "grp", "msvcrt", "pwd", "resource", "termios", "tty") == []
     special = re.compile(r"\b(sys\.platform|os\.(name|fdatasync|register_at_fork))\b")
     assert [path.name for path in paths if special.search(path.read_text("utf-8"))] == []
 
 
-PLATFORM = CLIENT / "_platform"
+PLATFORM = CLIENT / "_base/platform"
 PRIVATE = re.compile(r"_[a-z]\w*", re.IGNORECASE)
 PUBLIC_DESPITE_UNDERSCORE = {"_exit", "_asdict", "_make", "_replace", "_typeshed"}
 
 
 def files_with(pattern: str) -> set[str]:
-    """The files outside of _platform/ whose text matches, by their paths in client or node."""
+    """The files outside of _base/platform/ whose text matches, by their paths in client or node."""
     return {
         path.relative_to(root).as_posix()
         for root in (CLIENT, NODE)
@@ -152,9 +152,9 @@ def test_private_parts_of_other_libraries_are_used_in_two_folders() -> None:
 def test_objects_notice_a_fork_with_a_process_stamp() -> None:
     """Only code that needs the number itself asks for the process ID."""
     assert files_with(r"\bgetpid\b") == {
-        "_threads/exit_hooks.py",  # Process 1 ignores signals.
+        "_base/threads/exit_hooks.py",  # Process 1 ignores signals.
         "integrations/django/tasks/worker.py",  # the name of a worker
-        "local_cluster/partition.py",  # the cgroup of the process
+        "_tools/local_cluster/partition.py",  # the cgroup of the process
         "patterns/shared/leases.py",  # the name of a holder
         "sharing/helper.py",  # `kvorum status` names the helper
         "storage/directory_lock.py",  # the lock file names its owner
@@ -176,12 +176,12 @@ def test_grpc_stays_at_the_edges() -> None:
         NODE / "peers/security.py",
         NODE / "process",
         CLIENT / "_transport",
-        CLIENT / "security",
-        CLIENT / "etcd/server",
-        CLIENT / "admin.py",
-        CLIENT / "_platform",
-        CLIENT / "_shared/network",
-        CLIENT / "_shared/status.py",
+        CLIENT / "_base/security",
+        CLIENT / "_tools/etcd/server",
+        CLIENT / "_tools/admin/cluster.py",
+        CLIENT / "_base/platform",
+        CLIENT / "_base/network",
+        CLIENT / "_base/protocol/status.py",
     ]
     inner = [
         path

@@ -15,8 +15,8 @@ Importing kvorum is fast. Modules that need protobuf or gRPC are imported when t
 from typing import TYPE_CHECKING, Any
 
 from kvorum import errors, keys, limits
-from kvorum._shared import version as _version
-from kvorum._shared.lazy_names import lazy_names
+from kvorum._base.protocol import version as _version
+from kvorum._base.protocol.lazy_names import lazy_names
 from kvorum.errors import (
     AccessChangeRefused,
     BatchIncomplete,
@@ -77,6 +77,7 @@ from kvorum.errors import (
 )
 
 if TYPE_CHECKING:
+    from kvorum._base.security import TLS
     from kvorum.atomic import Atomic, AtomicResult, SyncAtomic
     from kvorum.codecs import Codec
     from kvorum.entry import Entry, IndexEntry, Page
@@ -85,7 +86,6 @@ if TYPE_CHECKING:
     from kvorum.model import RateLimit, RateLimitResult, RateLimitState, Size, Sum, Touches, Usage
     from kvorum.namespaces import NamespaceInfo, Namespaces, SyncNamespaces
     from kvorum.opening import open, open_sync  # noqa: A004 - the name follows the built-in open
-    from kvorum.security import TLS
     from kvorum.sync import SyncKV
     from kvorum.transaction import Attempts, SyncAttempts, SyncTransaction, Transaction
     from kvorum.watching import Change, Changes, SyncWatch, Watch
@@ -199,7 +199,7 @@ _LAZY_NAMES = {
     ".model": ("RateLimit", "RateLimitResult", "RateLimitState", "Size", "Sum", "Touches", "Usage"),
     ".namespaces": ("NamespaceInfo", "Namespaces", "SyncNamespaces"),
     ".opening": ("open", "open_sync"),
-    ".security": ("TLS",),
+    "._base.security": ("TLS",),
     ".sync": ("SyncKV",),
     ".transaction": ("Attempts", "SyncAttempts", "SyncTransaction", "Transaction"),
     ".watching": ("Change", "Changes", "SyncWatch", "Watch"),

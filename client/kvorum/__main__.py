@@ -1,5 +1,5 @@
 """`python -m kvorum` runs the command line, if the script `kvorum` is not on the PATH."""
 
-from kvorum.cli import main
+from kvorum._tools.cli import main
 
 main()

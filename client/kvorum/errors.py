@@ -63,7 +63,7 @@ request can succeed later. `maybe_applied`: a write may have been applied, or ma
 They are never both true.
 
 Rule for maintainers: an exception that is sent over the network has a `reason` and a `code`, the
-number of the gRPC status code. `kvorum._shared.status` uses only these.
+number of the gRPC status code. `kvorum._base.protocol.status` uses only these.
 """
 
 import sys

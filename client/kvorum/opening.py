@@ -8,14 +8,14 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from kvorum import limits
+from kvorum._base.platform.fork_handlers import import_grpc
+from kvorum._base.protocol.namespaces import DEFAULT
+from kvorum._base.protocol.switches import BLOCKING_SESSIONS_VARIABLE, HELPER_VARIABLE, read_switch
+from kvorum._base.threads.clean_up import running_for, wait_briefly
 from kvorum._calls.arguments import Consistency, check_bool, check_history, check_timeout
 from kvorum._calls.namespaces import Namespaces
+from kvorum._calls.preparation import prepare_patterns
 from kvorum._calls.target import Cluster, Directory, Memory, Target, parse_target, split_namespace
-from kvorum._platform.fork_handlers import import_grpc
-from kvorum._shared.namespaces import DEFAULT
-from kvorum._shared.switches import BLOCKING_SESSIONS_VARIABLE, HELPER_VARIABLE, read_switch
-from kvorum._threads.clean_up import running_for, wait_briefly
-from kvorum._toolkit.preparation import prepare_patterns
 from kvorum._transport.backend import RootBackend
 from kvorum._transport.circuit_breaker import Peers
 from kvorum._transport.connection import Connection, Opener
@@ -28,8 +28,8 @@ from kvorum.kv import KV
 from kvorum.sync import SyncKV
 
 if TYPE_CHECKING:
-    from kvorum.security.connection import TokenSource
-    from kvorum.security.tls import TLS
+    from kvorum._base.security.connection import TokenSource
+    from kvorum._base.security.tls import TLS
 
 
 class Opening(KV):
@@ -140,8 +140,8 @@ def _opener(
     async def open_backend() -> RootBackend:
         import_grpc()
         if isinstance(place, Cluster):
+            from kvorum._base.security.connection import Security  # noqa: PLC0415 - slow
             from kvorum._transport.cluster.backend import ClusterBackend  # noqa: PLC0415 - slow
-            from kvorum.security.connection import Security  # noqa: PLC0415 - slow
 
             cluster = ClusterBackend(place.addresses, Security.of(tls, token))
             return cluster if breakers is None else GuardedBackend(cluster, timeout, breakers)

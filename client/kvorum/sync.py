@@ -12,12 +12,12 @@ from functools import partial
 from inspect import iscoroutinefunction
 from typing import Any, NoReturn, Self, TypeVar, overload
 
+from kvorum._base.platform.greenlets import Mutex, caller_id
+from kvorum._base.threads.caller import run_for, start_in_caller
+from kvorum._base.threads.loop_thread import LoopThread
+from kvorum._base.threads.together import Together
 from kvorum._blocking.generated.kv import BlockingKV
 from kvorum._blocking.key_lease import SyncKeyLease
-from kvorum._platform.greenlets import Mutex, caller_id
-from kvorum._threads.caller import run_for, start_in_caller
-from kvorum._threads.loop_thread import LoopThread
-from kvorum._threads.together import Together
 from kvorum.codecs import Key
 from kvorum.durations import Duration
 from kvorum.errors import Closed, InvalidArgument

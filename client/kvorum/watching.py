@@ -13,7 +13,7 @@ from datetime import datetime
 from functools import partial
 from typing import Any, Final, Generic, Literal, Self, TypeVar, cast
 
-from kvorum._threads.clean_up import clean_up
+from kvorum._base.threads.clean_up import clean_up
 from kvorum._transport.backend import Feed
 from kvorum.codecs import BYTES, Codec, decode_entry, decode_key
 from kvorum.entry import Entry, instant

@@ -16,8 +16,8 @@ from typing import Annotated, Final, Literal, Self
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, field_validator, model_validator
 
 from kvorum import limits
-from kvorum._shared.exposure import is_loopback
-from kvorum.security.tls import TLS
+from kvorum._base.protocol.exposure import is_loopback
+from kvorum._base.security.tls import TLS
 from kvorum.units import parse_duration, parse_size
 from kvorum_node.machine import levels
 from kvorum_node.namespaces.nodes import REBUILD_AFTER_SECONDS

@@ -15,10 +15,10 @@ from functools import partial
 from pathlib import Path
 
 from kvorum import limits
-from kvorum._platform import clocks
-from kvorum._platform.system import steady_ns
-from kvorum._shared.declined import DECLINED, Declined
-from kvorum._shared.namespaces import group_reference
+from kvorum._base.platform import clocks
+from kvorum._base.platform.system import steady_ns
+from kvorum._base.protocol.declined import DECLINED, Declined
+from kvorum._base.protocol.namespaces import group_reference
 from kvorum.errors import Closed, DataDirectoryMismatch, KvorumError, StorageError
 from kvorum_node.group.snapshots.export import refuse_incomplete
 from kvorum_node.group.timing import Timing

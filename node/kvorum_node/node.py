@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 
 from kvorum import limits
-from kvorum._shared.change_table import ChangeTable
+from kvorum._base.protocol.change_table import ChangeTable
 from kvorum.errors import KvorumError, NamespaceNotFound, StorageError
 from kvorum_node.access.audit import Audit
 from kvorum_node.background import BackgroundTasks

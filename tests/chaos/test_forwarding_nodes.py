@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from kvorum._shared.network import endpoint
+from kvorum._base.network import endpoint
+from kvorum._base.security.connection import Security
 from kvorum._transport.cluster import advice, blocking_sessions
-from kvorum.security.connection import Security
 from tests.support.client.backends import follower_in_use
 from tests.support.client.write_order import Writer, running_writers, until_each
 from tests.support.cluster.fleet import running_fleet

@@ -10,7 +10,7 @@ import pytest
 import kvorum
 from kvorum import KV, LeaseLost, LeaseNotFound, SyncKV, limits
 from kvorum._calls import renewed_lease
-from kvorum.json_lines.export import Export
+from kvorum._tools.json_lines.export import Export
 from kvorumpb.v1.kv_pb2 import Call, Reply
 from tests.support.client.outages import connect
 from tests.support.eventually import DEADLINE_SECONDS, cancel, eventually
@@ -124,7 +124,7 @@ async def test_a_forked_process_neither_holds_nor_revokes_the_lease(
 ) -> None:
     async with kvorum.open("memory:") as kv, kv.lease(HOUR) as lease:
         with monkeypatch.context() as child:
-            child.setattr("kvorum._platform.process_stamp.getpid", lambda: 0)
+            child.setattr("kvorum._base.platform.process_stamp.getpid", lambda: 0)
             assert not lease.is_held
             assert await lease.wait_lost()
             await lease.__aexit__(None, None, None)

@@ -107,7 +107,7 @@ with ThreadPoolExecutor(len(names)) as threads:
 
 
 def test_translating_errors_does_without_grpc() -> None:
-    assert "grpc" not in imported_by("import kvorum._shared.status")
+    assert "grpc" not in imported_by("import kvorum._base.protocol.status")
 
 
 @pytest.mark.slow
@@ -115,7 +115,7 @@ def test_the_library_works_without_the_packages_of_the_command_line() -> None:
     """Applications may pin any version of them. With None, their import fails."""
     code = """
 sys.modules.update(dict.fromkeys(["typer", "click", "rich", "dotenv"]))
-import contextlib, kvorum, kvorum.access, kvorum.admin, kvorum.testing
+import contextlib, kvorum, kvorum._tools.admin.access, kvorum._tools.admin.cluster, kvorum.testing
 from kvorum.integrations import STORE_IS_AWAY
 from kvorum.patterns.sync import Counter, Lock
 with kvorum.open_sync("memory:") as kv, Lock(kv, "views"):

@@ -24,7 +24,7 @@ from kvorum import (
     Watch,
     limits,
 )
-from kvorum._shared.network.cluster_view import ClusterView
+from kvorum._base.network.cluster_view import ClusterView
 from kvorumpb.v1.kv_pb2 import Call, Reply
 from kvorumpb.v1.watch_pb2 import BeginWatch
 from kvorumpb.v1.watch_pb2 import Change as WireChange

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 import kvorum
-from kvorum.security.tokens import token_id
+from kvorum._base.security.tokens import token_id
 from tests.container.application import Application
 from tests.container.release import CHART, WAIT, Release
 from tests.kubernetes.control_plane import ControlPlane

@@ -13,7 +13,7 @@ from unittest.mock import Mock
 import pytest
 
 from deploy.helm.kvorum.files import check, reconcile, restore
-from kvorum.security.certificates import CertificateDirectory, Kind
+from kvorum._base.security.certificates import CertificateDirectory, Kind
 from kvorum_node.raft.types import NodeId
 from kvorum_node.storage.data_directory import Identity, Storage
 

@@ -9,8 +9,8 @@ import pytest
 
 import kvorum
 from kvorum import limits
-from kvorum.etcd.server.running import GRACE_SECONDS
-from kvorum.security.certificates import Kind
+from kvorum._base.security.certificates import Kind
+from kvorum._tools.etcd.server.running import GRACE_SECONDS
 from kvorum_node.process.termination import DRAIN_SECONDS
 from tests.support.deploy.manifests import (
     KUBERNETES,
@@ -94,7 +94,7 @@ def test_the_previous_image_accepts_the_settings_of_the_pod(tmp_path: Path) -> N
     python = python_of(PREVIOUS, tmp_path)
     objects = render(KUBERNETES / "base")
     start = started(objects, nodes(objects)[2], pod="kvorum-0")
-    command = [python, "-P", "-m", "kvorum.cli", *start.command[1:], "--check-config"]
+    command = [python, "-P", "-m", "kvorum", *start.command[1:], "--check-config"]
     subprocess.run(command, env=start.environment, check=True)
 
 

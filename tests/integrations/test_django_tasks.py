@@ -19,7 +19,8 @@ from django.test import override_settings
 from django.utils import timezone
 
 import kvorum
-from kvorum.access import AccessAdmin
+from kvorum._tools.admin.access import AccessAdmin
+from kvorum._tools.local_cluster.processes import free_ports
 from kvorum.integrations import STORE_IS_AWAY
 from kvorum.integrations.django import get_flags, get_store
 from kvorum.integrations.django.management.commands.kvorum_worker import Command
@@ -28,7 +29,6 @@ from kvorum.integrations.django.tasks.framework import InvalidTask, TaskResultDo
 from kvorum.integrations.django.tasks.scheduler import Scheduler
 from kvorum.integrations.django.tasks.testing import temporary_store
 from kvorum.integrations.shared_store import close_shared_stores
-from kvorum.local_cluster.processes import free_ports
 from kvorum.patterns.permissions import prefixes
 from kvorum.patterns.sync import Queue
 from kvorum_node.requests.space import Quota, Shortage

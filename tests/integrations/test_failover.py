@@ -22,13 +22,13 @@ from limits.aio import strategies
 
 import kvorum
 from kvorum import KV
+from kvorum._tools.local_cluster.cluster import LocalCluster
 from kvorum.integrations import STORE_IS_AWAY
 from kvorum.integrations.cachelib import KvorumCache
 from kvorum.integrations.limits import AsyncKvorumStorage
 from kvorum.integrations.openfeature import KvorumProvider
 from kvorum.integrations.shared_store import close_shared_stores
 from kvorum.integrations.starlette import RateLimitMiddleware, SessionMiddleware
-from kvorum.local_cluster.cluster import LocalCluster
 from kvorum.patterns import FeatureFlags, RateLimiter, SessionStore
 from tests.integrations import django_site
 from tests.integrations.asgi import client_of

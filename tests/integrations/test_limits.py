@@ -26,12 +26,12 @@ from limits.strategies import (
 )
 
 from kvorum import KV, InvalidTarget
+from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._tools.local_cluster.processes import free_ports
 from kvorum.errors import KvorumError, NoNodeReachable, Overloaded, QuotaExceeded
 from kvorum.integrations import limits as integration
 from kvorum.integrations.limits import AsyncKvorumStorage, KvorumStorage, check_moving_windows
 from kvorum.integrations.shared_store import close_shared_stores, shared_store
-from kvorum.local_cluster.cluster import LocalCluster
-from kvorum.local_cluster.processes import free_ports
 from kvorum.model import RateLimitState
 from tests.integrations.asgi import client_of
 from tests.support.client import targets

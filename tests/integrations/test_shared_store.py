@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from kvorum._tools.local_cluster.processes import free_ports
 from kvorum.integrations.cachelib import KvorumCache
 from kvorum.integrations.limits import KvorumStorage
 from kvorum.integrations.shared_store import close_shared_stores, shared_store
-from kvorum.local_cluster.processes import free_ports
-from kvorum.toolkit.stores import thread_of
+from kvorum.toolkit._stores import thread_of
 from tests.support.node.served import config_at, serving
 from tests.support.programs import run_program
 

@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 import pytest
 
-from kvorum._shared.declined import DECLINED, Declined
+from kvorum._base.protocol.declined import DECLINED, Declined
 from kvorum.errors import InvalidCursor, StorageError
 from kvorum.limits import MIB
 from kvorum_node.budget import DEFAULT_BUDGET_BYTES

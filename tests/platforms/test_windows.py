@@ -14,10 +14,10 @@ import psutil
 import pytest
 
 import kvorum
-from kvorum._platform import system
+from kvorum._base.platform import system
+from kvorum._tools.local_cluster import processes
+from kvorum._tools.local_cluster.cluster import LocalCluster, PortTaken
 from kvorum.errors import DataDirectoryInUse
-from kvorum.local_cluster import processes
-from kvorum.local_cluster.cluster import LocalCluster, PortTaken
 from kvorum_node.storage.sync_mark import SyncMark
 from tests.support.pages import blocks_of
 from tests.support.platforms import IS_WINDOWS

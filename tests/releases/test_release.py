@@ -57,11 +57,11 @@ def test_a_release_sets_the_version_and_records_its_promise(
     assert promises.read(clone / "releases/behavior.txt") == dict.fromkeys(behavior.observed())
     assert (clone / "releases" / NEW / "data.tar.xz").read_bytes() == b"data"
     assert re.search(rf"\n## {NEW} \(\d{{4}}-\d\d-\d\d\)\n", (clone / "CHANGELOG.md").read_text())
-    lock = json.loads((clone / "examples/typescript/package-lock.json").read_text())
+    lock = json.loads((clone / "client/typescript/package-lock.json").read_text())
     assert lock["version"] == lock["packages"][""]["version"] == NEW
     changed = git(clone, "diff", "--name-only").split()
     assert not {"constraints.txt", "docs/architecture/storage.md"} & set(changed)
-    assert git(clone, "diff", "--numstat", "examples/typescript/package-lock.json")[0] == "2"
+    assert git(clone, "diff", "--numstat", "client/typescript/package-lock.json")[0] == "2"
     for path in (clone / "deploy").rglob("*"):
         if path.suffix == ".yaml" or path.name == "Dockerfile":
             assert not re.search(rf'(:|: |="){re.escape(old)}\b', path.read_text()), path

@@ -12,9 +12,9 @@ import pytest
 
 import kvorum
 from kvorum import KV, UniqueViolation, patterns
-from kvorum.access import AccessAdmin
-from kvorum.local_cluster.cluster import LocalCluster
-from kvorum.local_cluster.processes import free_ports
+from kvorum._tools.admin.access import AccessAdmin
+from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._tools.local_cluster.processes import free_ports
 from kvorum_node.bootstrap.addresses import set_addresses
 from kvorum_node.config import NodeConfig
 from kvorum_node.machine import levels
@@ -169,7 +169,7 @@ async def test_a_changed_hash_is_found(tmp_path: Path, monkeypatch: pytest.Monke
     async with kvorum.open(tmp_path / "directory", timeout=DEADLINE_SECONDS) as kv:
         monkeypatch.setattr("kvorum.patterns.flags.rules.sha256", hashlib.sha512)
         assert list(await differences(kv, expected)) == ["flag"]
-        monkeypatch.setattr("kvorum._shared.namespaces.sha256", hashlib.sha512)
+        monkeypatch.setattr("kvorum._base.protocol.namespaces.sha256", hashlib.sha512)
         with pytest.raises(kvorum.CrossPartition):
             await differences(kv, expected)
 

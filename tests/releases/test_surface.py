@@ -17,12 +17,12 @@ from tools.releases.history import ROOT
 
 pytestmark = pytest.mark.slow
 
-TYPESCRIPT = "examples/typescript/src"
+TYPESCRIPT = "client/typescript/src"
 
 
 @pytest.fixture
 def copy(tmp_path: Path) -> Path:
-    for name in ("client", "deploy", "docs", "node", "proto", "releases", "tools", TYPESCRIPT):
+    for name in ("client", "deploy", "docs", "node", "proto", "releases", "tools"):
         shutil.copytree(ROOT / name, tmp_path / name, symlinks=True)
     for name in ("README.md", "CHANGELOG.md"):
         shutil.copy(ROOT / name, tmp_path)
@@ -58,7 +58,7 @@ def renumber_the_key_of_a_put(copy: Path) -> None:
 
 
 def test_each_planted_break_is_found(copy: Path) -> None:
-    replace(copy, "client/kvorum/cli/**/*.py", '"--once"', '"--single"')
+    replace(copy, "client/kvorum/_tools/cli/**/*.py", '"--once"', '"--single"')
     replace(copy, "node/**/*.py", "cluster_feature_level", "cluster_level")
     replace(copy, "node/**/*.py", '"/stoppable"', '"/may_stop"')
     replace(copy, "node/**/*.py", "rebuild_after_seconds", "rebuild_seconds")
@@ -68,7 +68,9 @@ def test_each_planted_break_is_found(copy: Path) -> None:
     replace(copy, "client/kvorum/patterns/counter.py", r"\bshards: int = \w+", "shards: int")
     replace(copy, "client/kvorum/patterns/cache/cache.py", r"(?<=\blease: Duration = )\w+", "99")
     replace(copy, "client/kvorum/integrations/starlette/*.py", r'(?<=cookie: str = )"\w+"', '"sid"')
-    replace(copy, "client/kvorum/cli/patterns/lock.py", "BUSY: Final = 75", "BUSY: Final = 74")
+    replace(
+        copy, "client/kvorum/_tools/cli/patterns/lock.py", "BUSY: Final = 75", "BUSY: Final = 74"
+    )
     replace(copy, "node/kvorum_node/config.py", '"info"', '"warning"')
     replace(copy, "deploy/helm/kvorum/values.yaml", r"\nreplicas: 3", "\nreplicas: 5")
     replace(copy, f"{TYPESCRIPT}/**/*.ts", "BatchInterrupted", "BatchStopped")
@@ -109,7 +111,7 @@ def test_an_addition_must_be_listed(copy: Path) -> None:
 
 
 def test_an_intended_break_needs_its_step_in_the_changelog(copy: Path) -> None:
-    replace(copy, "client/kvorum/cli/nodes/top.py", '"--once"', '"--single"')
+    replace(copy, "client/kvorum/_tools/cli/nodes/top.py", '"--once"', '"--single"')
     replace(copy, "client/kvorum/units.py", r"(?<=def parse_size\()", "base: int, /, ")
     step = "Write `--single`, and pass the base."
     steps = f"{step} {promises.upgrade_steps(copy)}"
@@ -201,7 +203,7 @@ def test_the_list_has_each_line_of_the_previous_release(tmp_path: Path) -> None:
     """Otherwise a break could be hidden by deleting its line, or by adding one without a step."""
     if release.current_version(ROOT) != releases.PREVIOUS:
         pytest.skip("`make release` has written the list of a release that is not recorded yet")
-    paths = ("deploy", "docs", "tools", "README.md", TYPESCRIPT)
+    paths = ("deploy", "docs", "tools", "README.md", "examples")
     python = releases.python_of(releases.PREVIOUS, tmp_path, *paths)
     command = [python, "-m", "tools.releases.surface", "--print", Path(python).parent]
     lines = subprocess.check_output(command, cwd=ROOT, text=True).splitlines()

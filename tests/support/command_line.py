@@ -12,8 +12,8 @@ import pytest
 import typer.testing
 from typer.testing import CliRunner, Result
 
-from kvorum.cli.app import app
-from kvorum.cli.commands import app_for
+from kvorum._tools.cli.app import app
+from kvorum._tools.cli.commands import app_for
 
 # The runner would convert all commands for each invocation, which takes longer than most commands.
 typer.testing._get_command = cache(typer.testing._get_command)
@@ -59,7 +59,7 @@ class AdminStub:
     addresses: tuple[str, ...] = ()
 
     def install(self, monkeypatch: pytest.MonkeyPatch) -> Self:
-        monkeypatch.setattr("kvorum.admin.ClusterAdmin", self._connect)
+        monkeypatch.setattr("kvorum._tools.admin.cluster.ClusterAdmin", self._connect)
         return self
 
     def _connect(self, addresses: tuple[str, ...]) -> nullcontext[Self]:

@@ -92,7 +92,7 @@ def imitate_windows() -> None:
     missing = "fcntl resource termios tty pty pwd grp readline uvloop"
     modules: dict[str, Any] = sys.modules
     modules.update(dict.fromkeys(missing.split()))
-    modules["kvorum._platform.windows"] = SimpleNamespace(  # tests/platforms runs the real one
+    modules["kvorum._base.platform.windows"] = SimpleNamespace(  # tests/platforms runs the real one
         try_lock=try_lock,
         unlock=lambda descriptor: fcntl.flock(descriptor, fcntl.LOCK_UN),
         open_directory=lambda path: os.open(path, os.O_RDONLY),
@@ -130,6 +130,6 @@ def _leave_linux() -> None:
                 raise FileNotFoundError(errno.ENOENT, "No such file or directory", arguments[0])
 
     sys.addaudithook(hide_proc)
-    from kvorum._platform import system  # noqa: PLC0415 - it must see the changes above
+    from kvorum._base.platform import system  # noqa: PLC0415 - it must see the changes above
 
     system.IS_LINUX = False

@@ -1,4 +1,4 @@
-"""Builds examples/typescript, and evaluates expressions with it in a process of Node.js.
+"""Builds client/typescript, and evaluates expressions with it in a process of Node.js.
 
 Without Node.js, the tests fail. If they were skipped, nobody would notice a broken example.
 """
@@ -21,10 +21,10 @@ from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.node.secured import SecuredNode
 from tests.support.sources import ROOT
 
-PACKAGE = "examples/typescript"
+PACKAGE = "client/typescript"
 """The folder of the package in a checkout."""
 README = (ROOT / PACKAGE / "README.md").read_text("utf-8")
-TESTS = ROOT / "tests/examples/typescript"
+TESTS = ROOT / "tests/typescript"
 
 USERS = """(await Collection.open(kv, '{user}', {
     email: {fields: ['email'], unique: true, values: (user) => [user.email]},
@@ -33,7 +33,7 @@ USERS = """(await Collection.open(kv, '{user}', {
 
 
 def build(directory: Path) -> None:
-    """Run the commands of the README. They also compile the files in tests/examples/typescript."""
+    """Run the commands of the README. They also compile the files in tests/typescript."""
     assert shutil.which("npm"), "these tests need Node.js 20.15 or newer, and npm"
     python = shutil.ignore_patterns("*.py", "__pycache__")
     shutil.copytree(TESTS, directory / "src/tests", ignore=python)

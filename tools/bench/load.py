@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import kvorum
-from kvorum._shared.network.channels import connect
-from kvorum.admin import ClusterAdmin
-from kvorum.security.connection import Security
+from kvorum._base.network.channels import connect
+from kvorum._base.security.connection import Security
+from kvorum._tools.admin.cluster import ClusterAdmin
 from kvorumpb.v1.kv_pb2 import GetRequest, PutRequest
 from tools.bench.figures import Figure, measure
 

@@ -19,12 +19,12 @@ import psutil
 
 import kvorum
 from kvorum import TLS
-from kvorum.access import AccessAdmin
+from kvorum._base.security.connection import Security
+from kvorum._tools.admin.access import AccessAdmin
+from kvorum._tools.local_cluster.cluster import LocalCluster, LocalNode
+from kvorum._tools.local_cluster.local_tls import create_certificates, tls_of
+from kvorum._tools.local_cluster.processes import free_ports
 from kvorum.limits import MIB
-from kvorum.local_cluster.cluster import LocalCluster, LocalNode
-from kvorum.local_cluster.local_tls import create_certificates, tls_of
-from kvorum.local_cluster.processes import free_ports
-from kvorum.security.connection import Security
 from tools.bench import cgroups
 from tools.support.plain_http import ask, until
 

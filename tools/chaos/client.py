@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import Final, get_args
 
 import kvorum
-from kvorum._shared.network import endpoint
+from kvorum._base.network import endpoint
 from kvorum._transport.cluster import advice
 from kvorum._transport.cluster.backend import ClusterBackend
 from tools.chaos.groups import Group, from_argument

@@ -16,10 +16,10 @@ from random import Random
 from typing import Final
 
 import kvorum
-from kvorum.admin import ClusterAdmin
+from kvorum._tools.admin.cluster import ClusterAdmin
+from kvorum._tools.local_cluster.cluster import PROBE_KEY
+from kvorum._tools.local_cluster.processes import ProcessState
 from kvorum.errors import KvorumError
-from kvorum.local_cluster.cluster import PROBE_KEY
-from kvorum.local_cluster.processes import ProcessState
 from kvorumpb.v1 import cluster_pb2
 from tools.chaos.disks import Disks
 from tools.chaos.groups import Group

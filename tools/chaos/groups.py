@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from kvorum._shared.namespaces import DEFAULT, partition_of
+from kvorum._base.protocol.namespaces import DEFAULT, partition_of
 
 PARTITIONS: Final = {"shop": 0, "cache": 2}
 """The namespaces that exist during the complete run, with their numbers of partitions."""

@@ -30,8 +30,8 @@ from signal import SIGCONT, SIGKILL, SIGSTOP
 from typing import Final, NamedTuple, TextIO
 
 import kvorum
+from kvorum._tools.local_cluster import processes
 from kvorum.errors import KvorumError
-from kvorum.local_cluster import processes
 from kvorum.patterns.sync import NearCache
 from tools.chaos.client import CALL_SECONDS, EPOCH_SECONDS, REGISTERS
 from tools.chaos.groups import DEFAULT_GROUP, Group, from_argument, to_argument

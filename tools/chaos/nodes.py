@@ -14,13 +14,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from kvorum._shared.namespaces import DEFAULT
-from kvorum.admin import ClusterAdmin
+from kvorum._base.protocol.namespaces import DEFAULT
+from kvorum._tools.admin.cluster import ClusterAdmin
+from kvorum._tools.local_cluster import processes
+from kvorum._tools.local_cluster.cluster import tail
+from kvorum._tools.local_cluster.cluster_file import ProcessIdentity
+from kvorum._tools.local_cluster.processes import ProcessState
 from kvorum.errors import KvorumError
-from kvorum.local_cluster import processes
-from kvorum.local_cluster.cluster import tail
-from kvorum.local_cluster.cluster_file import ProcessIdentity
-from kvorum.local_cluster.processes import ProcessState
 from kvorumpb.v1 import cluster_pb2
 from tools.chaos.disks import Disks
 from tools.chaos.network import Place
@@ -234,7 +234,7 @@ class Nodes:
             *dies_with_us(),
             *self.disks.prefix(name),
             *self._clock(node),
-            *(sys.executable, "-P", "-m", "kvorum.cli", "node", name),
+            *(sys.executable, "-P", "-m", "kvorum", "node", name),
             *("--data-dir", str(self.disks.data_dir(name)), "--listen", place.listen),
             *(
                 ("--join", known, "--advertise", place.address)

@@ -133,7 +133,7 @@ class FullStore:
 
     async def _command(self, *words: str) -> None:
         log.info("kvorum %s", " ".join(words))
-        command = (sys.executable, "-m", "kvorum.cli", *words, "--target", self._nodes.target)
+        command = (sys.executable, "-m", "kvorum", *words, "--target", self._nodes.target)
         process = await asyncio.create_subprocess_exec(*command, stdout=sys.stderr)
         await self._expect(f"the status of kvorum {words[0]}", process.wait(), 0)
 

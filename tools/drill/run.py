@@ -10,8 +10,8 @@ from contextlib import asynccontextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Final
 
+from kvorum._tools.local_cluster.cluster import tail
 from kvorum.errors import KvorumError
-from kvorum.local_cluster.cluster import tail
 from tools.chaos.nodes import PATIENCE_SECONDS, TooLateError, dies_with_us
 from tools.drill import report
 from tools.drill.calls import Call, log

@@ -10,6 +10,7 @@ import re
 import runpy
 from collections.abc import Iterator
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
@@ -17,17 +18,20 @@ import typer.main
 import yaml
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorProto
 
-from kvorum.cli.app import app
 from kvorum_node.config import NodeConfig
 from tools.releases.defaults import default
+
+_TOOLS: Final = "kvorum._tools" if find_spec("kvorum._tools") else "kvorum"
+"""This file also runs with the packages of releases that have the other layout."""
+app: Final = import_module(f"{_TOOLS}.cli.app").app
 
 VARIABLE: Final = re.compile(r"\bKVORUM_[A-Z_]*[A-Z]\b")
 
 ROUTES: Final = (
     ("node ", "node/**/admin_port.py", r'^ +"(/\w+)": '),
-    ("etcd ", "client/kvorum/etcd/server/probes.py", r'case "(/\w+)"'),
-    ("etcd /v3/", "client/kvorum/etcd/server/json_api.py", r'^    "([a-z/-]+)": "/?\w+pb\.'),
-    ("console ", "client/kvorum/console/app.py", r'Route\("(/\w+)"'),
+    ("etcd ", "client/**/etcd/server/probes.py", r'case "(/\w+)"'),
+    ("etcd /v3/", "client/**/etcd/server/json_api.py", r'^    "([a-z/-]+)": "/?\w+pb\.'),
+    ("console ", "client/**/console/app.py", r'Route\("(/\w+)"'),
 )
 """The beginning of a line, the files with a table of paths, and the pattern of a path there."""
 
@@ -144,7 +148,7 @@ def chart_defaults(root: Path) -> Iterator[str]:
 
 def typescript(root: Path) -> Iterator[str]:
     """The exports of index.ts. A class is a value and a type, so it must not become a mere type."""
-    for path in root.glob("examples/typescript/src/index.ts"):
+    for path in root.glob("*/typescript/src/index.ts"):
         text = re.sub(r"//.*", "", path.read_text("utf-8"))
         lists = re.findall(r"\bexport (type )?\{(.*?)\}", text, re.S)
         if len(lists) != len(re.findall(r"\bexport\b", text)):

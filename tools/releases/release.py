@@ -17,11 +17,11 @@ from typing import Final
 
 from tools.releases import behavior, history, promises, stored_data, surface
 
-TYPESCRIPT: Final = "examples/typescript"
+TYPESCRIPT: Final = "client/typescript"
 
 PLACES: Final = {
     r"pyproject\.toml": r'^version = "',
-    r"examples/typescript/package(-lock)?\.json": r'"name": "kvorum",\n +"version": "',
+    r"client/typescript/package(-lock)?\.json": r'"name": "kvorum",\n +"version": "',
     r"deploy/helm/kvorum/Chart\.yaml": r"^(?:version|appVersion): ",
     r"deploy/.*": r'newTag: |image\.version="',
     r"(README\.md|deploy/.*|examples/.*|docs/(?!operations/upgrades).*)": r"\bkvorum[:-]",

@@ -15,6 +15,8 @@ import os
 import shutil
 from contextlib import AsyncExitStack
 from datetime import UTC, datetime, timedelta
+from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
@@ -22,7 +24,10 @@ import typer.main
 
 import kvorum
 from kvorum import KV, IndexEntry, patterns
-from kvorum.cli.app import app
+
+_TOOLS: Final = "kvorum._tools" if find_spec("kvorum._tools") else "kvorum"
+"""This file also runs with the packages of releases that have the other layout."""
+app: Final = import_module(f"{_TOOLS}.cli.app").app
 
 COMMANDS: Final = typer.main.get_command(app)
 TIMEOUT_SECONDS: Final = 300

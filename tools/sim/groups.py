@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Final
 
-from kvorum._shared.status import from_status
+from kvorum._base.protocol.status import from_status
 from kvorum.errors import NamespaceNotFound
 from kvorum_node.group.group import Group
 from kvorum_node.raft.configuration import Configuration

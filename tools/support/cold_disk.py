@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Final
 from unittest.mock import patch
 
-from kvorum._shared.declined import DECLINED, Declined
+from kvorum._base.protocol.declined import DECLINED, Declined
 from kvorum_node.load import DiskWaits
 from kvorum_node.storage.engine import Family, RowKey
 from kvorum_node.storage.rocks import RocksEngine

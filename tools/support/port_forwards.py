@@ -10,7 +10,7 @@ from unittest.mock import patch
 
 import grpc
 
-from kvorum.security.connection import Security
+from kvorum._base.security.connection import Security
 
 CHUNK_BYTES: Final = 64 * 1024
 

@@ -9,7 +9,7 @@ END_SECONDS = 60
 
 
 def command(*arguments: str) -> list[str]:
-    return [sys.executable, "-m", "kvorum.cli", *arguments]
+    return [sys.executable, "-m", "kvorum", *arguments]
 
 
 async def run(*arguments: str) -> "subprocess.CompletedProcess[str]":

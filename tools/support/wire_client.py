@@ -10,8 +10,8 @@ from google.rpc.status_pb2 import Status
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 
 from kvorum import limits
-from kvorum._shared.network.channels import connect
-from kvorum.security.connection import Security
+from kvorum._base.network.channels import connect
+from kvorum._base.security.connection import Security
 from kvorumpb.v1 import cluster_pb2, kv_pb2, watch_pb2
 
 SERVING = HealthCheckResponse.SERVING

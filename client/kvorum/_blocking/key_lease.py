@@ -3,8 +3,8 @@
 from types import TracebackType
 from typing import Any, Self
 
+from kvorum._base.threads import blocks
 from kvorum._calls.key_lease import KeyLease
-from kvorum._threads import blocks
 
 
 class SyncKeyLease:

@@ -7,7 +7,7 @@ part of the transaction, so their calls are allowed.
 
 from typing import Final
 
-from kvorum._threads.bodies import Body, open_bodies
+from kvorum._base.threads.bodies import Body, open_bodies
 from kvorum._transport.namespace import NamespaceBackend
 from kvorum.errors import InvalidArgument
 from kvorumpb.v1.kv_pb2 import Call

@@ -4,9 +4,9 @@ import asyncio
 from random import SystemRandom
 from typing import Final, Protocol, Self
 
+from kvorum._base.platform.clocks import monotonic
+from kvorum._base.threads.caller import enter_event_loop
 from kvorum._calls.arguments import check_timeout
-from kvorum._platform.clocks import monotonic
-from kvorum._threads.caller import enter_event_loop
 from kvorum.errors import Conflict, DeadlineExceeded
 from kvorum.limits import DEFAULT_TRANSACTION_ATTEMPTS
 

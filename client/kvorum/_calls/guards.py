@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from inspect import CORO_CLOSED, getcoroutinestate
 from typing import Any
 
+from kvorum._base.protocol.operations import READING
 from kvorum._calls import operations
 from kvorum._calls.deadline import Deadline
-from kvorum._shared.operations import READING
 from kvorum.errors import InvalidArgument
 from kvorumpb.v1.command_pb2 import Operation, Transaction, TransactionResult
 from kvorumpb.v1.kv_pb2 import Call

@@ -5,8 +5,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Final
 
-from kvorum._platform.process_stamp import ProcessStamp
-from kvorum._threads.caller import current_caller
+from kvorum._base.platform.process_stamp import ProcessStamp
+from kvorum._base.threads.caller import current_caller
 
 _WAIT_SECONDS: Final = 2.0
 """How long `close` waits for blocks. A program often ends right after it has closed its store."""

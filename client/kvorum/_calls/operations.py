@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from kvorum import limits
+from kvorum._base.protocol.operations import qualified_key
 from kvorum._calls.arguments import (
     check_amount,
     check_bool,
@@ -16,7 +17,6 @@ from kvorum._calls.arguments import (
     check_past_revision,
 )
 from kvorum._calls.ranges import encode_listed, encode_range, note_empty
-from kvorum._shared.operations import qualified_key
 from kvorum.codecs import Codec, Key, decode_entry, encode_bound, encode_key, encode_value
 from kvorum.durations import Duration, to_seconds, ttl_to_milliseconds, window_to_milliseconds
 from kvorum.entry import Entry, IndexEntry, Page

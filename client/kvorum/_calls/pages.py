@@ -10,8 +10,8 @@ from types import EllipsisType
 from typing import Any, Final, NamedTuple, TypeVar
 
 from kvorum import limits
+from kvorum._base.threads.caller import enter_event_loop
 from kvorum._calls import arguments
-from kvorum._threads.caller import enter_event_loop
 from kvorum.codecs import Key
 from kvorum.errors import LimitExceeded
 from kvorumpb.v1.kv_pb2 import Call

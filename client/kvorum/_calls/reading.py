@@ -6,6 +6,9 @@ from types import EllipsisType
 from typing import Any, Literal, NoReturn, TypeVar, Unpack, overload
 
 from kvorum import limits
+from kvorum._base.platform.primitives import running_loop
+from kvorum._base.protocol.declined import DECLINED, Declined
+from kvorum._base.threads.bodies import open_bodies
 from kvorum._calls.arguments import (
     Consistency,
     GetOptions,
@@ -25,9 +28,6 @@ from kvorum._calls.beside import refuse_in_body
 from kvorum._calls.leases import seconds_left
 from kvorum._calls.pages import list_call, pages_ahead, paging, too_long
 from kvorum._calls.ranges import encode_range, note_empty
-from kvorum._platform.primitives import running_loop
-from kvorum._shared.declined import DECLINED, Declined
-from kvorum._threads.bodies import open_bodies
 from kvorum._transport.namespace import NamespaceBackend
 from kvorum.codecs import (
     Codec,

@@ -14,8 +14,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from kvorum._platform.forks import may_fork_unannounced
-from kvorum._threads.clean_up import start_clean_up
+from kvorum._base.platform.forks import may_fork_unannounced
+from kvorum._base.threads.clean_up import start_clean_up
 from kvorum._transport.connection import Connection
 from kvorum._transport.namespace import NamespaceBackend
 from kvorum.errors import (

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from typing import Final
 
-from kvorum._platform.process_stamp import ProcessStamp
+from kvorum._base.platform.process_stamp import ProcessStamp
 from kvorum.errors import KvorumError
 
 _RENEWALS: Final = 3

@@ -18,7 +18,7 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 
-from kvorum._shared.namespaces import DEFAULT, split_reference
+from kvorum._base.protocol.namespaces import DEFAULT, split_reference
 from kvorum.errors import InvalidArgument, InvalidTarget
 
 DEFAULT_PORT = 7100

@@ -5,13 +5,13 @@ from contextlib import nullcontext
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, TypeVar, Unpack, overload
 
+from kvorum._base.threads.bodies import Body
 from kvorum._calls import operations
 from kvorum._calls.arguments import RangeOptions, check_cursor
 from kvorum._calls.indexed_keys import NO_COLLECTIONS, IndexedKeys
 from kvorum._calls.optimistic import Attempt, RetryLoop
 from kvorum._calls.pages import paging, too_long
 from kvorum._calls.ranges import encode_listed, note_empty
-from kvorum._threads.bodies import Body
 from kvorum.codecs import Codec, Key, Typed, ValueType, codec_of, decode_entry, encode_key
 from kvorum.durations import Duration
 from kvorum.entry import Entry, IndexEntry, Page

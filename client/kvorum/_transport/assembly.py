@@ -4,7 +4,7 @@ A revision that arrives in parts is passed on as a whole. A watch that moves to 
 therefore always continues between two revisions.
 """
 
-from kvorum._shared.status import from_status
+from kvorum._base.protocol.status import from_status
 from kvorumpb.v1.watch_pb2 import Change, Changes, Progress, WatchUpdate
 
 

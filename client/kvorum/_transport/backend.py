@@ -4,7 +4,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from kvorum._shared.declined import DECLINED, Declined
+from kvorum._base.protocol.declined import DECLINED, Declined
 from kvorumpb.v1.command_pb2 import Record
 from kvorumpb.v1.kv_pb2 import Call, Reply
 from kvorumpb.v1.namespace_pb2 import GroupInfo

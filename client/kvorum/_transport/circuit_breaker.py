@@ -27,9 +27,9 @@ from itertools import count
 from typing import Any, Final, NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
-from kvorum._platform.clocks import monotonic
-from kvorum._platform.forks import may_fork_unannounced
-from kvorum._platform.process_stamp import ProcessStamp
+from kvorum._base.platform.clocks import monotonic
+from kvorum._base.platform.forks import may_fork_unannounced
+from kvorum._base.platform.process_stamp import ProcessStamp
 from kvorum.errors import (
     Closed,
     DeadlineExceeded,

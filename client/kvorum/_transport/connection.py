@@ -20,15 +20,15 @@ from contextlib import closing, suppress
 from contextvars import Context
 from typing import Any, Final, Self, TypeVar
 
-from kvorum._platform import forks
-from kvorum._platform.os_threads import OSThread, new_event_loop
-from kvorum._platform.primitives import RLock
-from kvorum._platform.process_stamp import ProcessStamp
-from kvorum._shared.declined import DECLINED
-from kvorum._threads.clean_up import clean_up
-from kvorum._threads.loop_thread import LoopThread
-from kvorum._threads.opening import open_in
-from kvorum._threads.together import joinable
+from kvorum._base.platform import forks
+from kvorum._base.platform.os_threads import OSThread, new_event_loop
+from kvorum._base.platform.primitives import RLock
+from kvorum._base.platform.process_stamp import ProcessStamp
+from kvorum._base.protocol.declined import DECLINED
+from kvorum._base.threads.clean_up import clean_up
+from kvorum._base.threads.loop_thread import LoopThread
+from kvorum._base.threads.opening import open_in
+from kvorum._base.threads.together import joinable
 from kvorum._transport.backend import Backend, RootBackend, Wait
 from kvorum._transport.circuit_breaker import Peers
 from kvorum._transport.moved_time import MovedTime

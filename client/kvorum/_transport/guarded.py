@@ -15,8 +15,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, cast
 
-from kvorum._shared.declined import DECLINED, Declined
-from kvorum._shared.operations import NO_KEYS, is_renewal
+from kvorum._base.protocol.declined import DECLINED, Declined
+from kvorum._base.protocol.operations import NO_KEYS, is_renewal
 from kvorum._transport.backend import Backend, Feed, RootBackend, Wait
 from kvorum._transport.circuit_breaker import CircuitBreaker, Guard, Peers, Start, start_here
 from kvorum._transport.pending import RESOLUTION_SECONDS, is_for_any_node

@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Final
 from weakref import WeakMethod
 
-from kvorum._platform.system import steady_ns
+from kvorum._base.platform.system import steady_ns
 
 _ZERO: Final = timedelta()
 

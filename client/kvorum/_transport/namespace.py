@@ -23,11 +23,11 @@ from dataclasses import dataclass
 from typing import Final, TypeVar
 from weakref import WeakSet, finalize
 
-from kvorum._platform import forks
-from kvorum._platform.clocks import monotonic
-from kvorum._shared.declined import DECLINED, Declined
-from kvorum._shared.namespaces import DEFAULT, partition_of, split_reference
-from kvorum._threads.loop_thread import LoopThread
+from kvorum._base.platform import forks
+from kvorum._base.platform.clocks import monotonic
+from kvorum._base.protocol.declined import DECLINED, Declined
+from kvorum._base.protocol.namespaces import DEFAULT, partition_of, split_reference
+from kvorum._base.threads.loop_thread import LoopThread
 from kvorum._transport.backend import Backend, Feed
 from kvorum._transport.connection import Connection
 from kvorum._transport.resolver import ResolvedNamespace, Resolver, remaining_seconds

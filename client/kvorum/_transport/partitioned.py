@@ -1,17 +1,17 @@
 """The backend of a partitioned namespace. It passes each call to the backend of one partition.
 
-_shared/partitions.py decides which one, and refuses calls that need several. Only a list can use
-all of them (_shared/merged_list.py). Each partition has its own stream, so its calls are batched,
-retried and numbered independently of the others.
+_base/protocol/partitions.py decides which one, and refuses calls that need several. Only a list can
+use all of them (_base/protocol/merged_list.py). Each partition has its own stream, so its calls are
+batched, retried and numbered independently of the others.
 """
 
 import asyncio
 from collections.abc import Sequence
 
-from kvorum._shared.declined import DECLINED, Declined
-from kvorum._shared.merged_list import MergedList
-from kvorum._shared.namespaces import partition_of
-from kvorum._shared.partitions import partition_of_call, partition_of_watch
+from kvorum._base.protocol.declined import DECLINED, Declined
+from kvorum._base.protocol.merged_list import MergedList
+from kvorum._base.protocol.namespaces import partition_of
+from kvorum._base.protocol.partitions import partition_of_call, partition_of_watch
 from kvorum._transport.backend import Backend, Feed, Wait
 from kvorum.errors import DeadlineExceeded
 from kvorumpb.v1.command_pb2 import Record

@@ -28,7 +28,6 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from weakref import WeakKeyDictionary
 
 from kvorum import keys, limits
-from kvorum._toolkit import stay_alone
 from kvorum.codecs import encode_key
 from kvorum.durations import Duration, to_seconds
 from kvorum.entry import Entry
@@ -50,10 +49,11 @@ from kvorum.toolkit import (
     partition_of,
     unwrap,
 )
+from kvorum.toolkit._inner import stay_alone
 
 if TYPE_CHECKING:
-    from kvorum.security import TLS
-    from kvorum.security.connection import TokenSource
+    from kvorum._base.security import TLS
+    from kvorum._base.security.connection import TokenSource
     from kvorum.transaction import SyncTransaction
 
 T = TypeVar("T")

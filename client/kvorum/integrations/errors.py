@@ -1,7 +1,7 @@
 """The errors that all integrations catch or raise."""
 
-from kvorum._toolkit.outage import STORE_IS_AWAY
 from kvorum.errors import how_to_install
+from kvorum.toolkit._outage import STORE_IS_AWAY
 
 __all__ = ["STORE_IS_AWAY", "missing"]
 

@@ -9,10 +9,10 @@ import os
 from contextlib import suppress
 from weakref import WeakKeyDictionary
 
-from kvorum._toolkit import stay_alone
 from kvorum.errors import InvalidArgument, NamespaceExists, NamespaceNotFound, PermissionDenied
 from kvorum.integrations.shared_store import identity_of
 from kvorum.sync import SyncKV
+from kvorum.toolkit._inner import stay_alone
 from kvorum.units import parse_size
 
 Place = tuple[object, str]

@@ -36,7 +36,6 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from kvorum import keys
-from kvorum._toolkit import parse_target, split_namespace
 from kvorum.codecs import encode_key
 from kvorum.entry import Page
 from kvorum.errors import Conflict, InvalidArgument, KvorumError, OutOfBounds, QuotaExceeded
@@ -59,6 +58,7 @@ from kvorum.toolkit import (
     partition_of,
     tag_of_partition,
 )
+from kvorum.toolkit._inner import parse_target, split_namespace
 
 try:
     from limits import RateLimitItem, parse_many
@@ -77,8 +77,8 @@ else:  # This strategy exists since limits 4.1.
     TimestampedSlidingWindow = type("_NoTimestamps", (), {})
 
 if TYPE_CHECKING:
-    from kvorum.security import TLS
-    from kvorum.security.connection import TokenSource
+    from kvorum._base.security import TLS
+    from kvorum._base.security.connection import TokenSource
 
 T = TypeVar("T")
 

@@ -4,7 +4,7 @@ import logging
 from contextlib import AbstractContextManager, suppress
 from typing import Final
 
-from kvorum._toolkit import outage as _shared
+from kvorum.toolkit import _outage as _shared
 
 _NOTHING: Final = suppress()  # noqa: B022 - unlike nullcontext, it has the type of Outage
 

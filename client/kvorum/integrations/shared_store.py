@@ -16,15 +16,15 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
 import kvorum
-from kvorum._toolkit import Cluster, Directory, Memory, parse_target, split_namespace
 from kvorum.durations import Duration
 from kvorum.limits import DEFAULT_TIMEOUT_SECONDS
 from kvorum.sync import SyncKV
 from kvorum.toolkit import Mutex
+from kvorum.toolkit._inner import Cluster, Directory, Memory, parse_target, split_namespace
 
 if TYPE_CHECKING:
-    from kvorum.security import TLS
-    from kvorum.security.connection import TokenSource
+    from kvorum._base.security import TLS
+    from kvorum._base.security.connection import TokenSource
 
 DEFAULT_HISTORY_SECONDS: Final = 1
 """Caches and rate limits do not read old revisions, and overwrite the same keys all the time."""

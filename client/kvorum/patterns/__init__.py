@@ -26,8 +26,8 @@ Rules of this package:
 
 - A pattern uses only the public API: the store, `kvorum.keys`, `kvorum.codecs`, `kvorum.durations`
   and `kvorum.toolkit`. Neither the store nor `KV` depends on a pattern.
-- `kvorum.toolkit` is frozen. A new helper from the inner packages belongs to `kvorum._toolkit`,
-  which is private. Reads and writes still use the public calls of the store.
+- A new helper that needs the inner packages belongs to a private module of `kvorum.toolkit`. Reads
+  and writes still use the public calls of the store.
 - For a blocking caller, a coroutine begins in the calling thread. Many threads can therefore run
   the methods of one object at once. A coroutine awaits `toolkit.enter_event_loop` before it uses
   asyncio, a watch, or an object that belongs to the event loop.
@@ -42,7 +42,7 @@ Rules of this package:
 
 from typing import TYPE_CHECKING
 
-from kvorum._shared.lazy_names import lazy_names
+from kvorum._base.protocol.lazy_names import lazy_names
 
 if TYPE_CHECKING:
     from kvorum.patterns import chunked

@@ -26,7 +26,6 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Generic, Literal, Self, TypeVar, cast, overload
 
 from kvorum import limits
-from kvorum._toolkit.transactions import refuse_in_transaction
 from kvorum.atomic import Atomic
 from kvorum.codecs import Key, Typed, ValueType, codec_of, decode_key, encode_key, encode_value
 from kvorum.durations import Duration
@@ -51,6 +50,7 @@ from kvorum.toolkit import (
     partition_of,
     prepared,
 )
+from kvorum.toolkit._transactions import refuse_in_transaction
 
 T = TypeVar("T")
 R = TypeVar("R")

@@ -13,7 +13,6 @@ from random import SystemRandom
 from typing import Any, Final, Self
 
 from kvorum import keys
-from kvorum._toolkit.transactions import ensure_ttl, ensure_ttl_after
 from kvorum.atomic import Atomic, SyncAtomic
 from kvorum.durations import Duration, ttl_to_milliseconds
 from kvorum.entry import Entry
@@ -28,6 +27,7 @@ from kvorum.toolkit import (
     check_partition_of_writes,
     check_store,
 )
+from kvorum.toolkit._transactions import ensure_ttl, ensure_ttl_after
 from kvorum.transaction import SyncTransaction, Transaction
 
 MAX_SHARDS: Final = 1_000

@@ -16,7 +16,6 @@ from random import SystemRandom
 from typing import Final
 
 from kvorum import keys
-from kvorum._toolkit import monotonic
 from kvorum.durations import Duration, to_milliseconds, to_seconds, window_to_milliseconds
 from kvorum.errors import InvalidArgument
 from kvorum.kv import KV
@@ -24,6 +23,7 @@ from kvorum.model import Algorithm, RateLimit, RateLimitState
 from kvorum.patterns.shared.arguments import Id, check_id, check_type
 from kvorum.patterns.shared.computed_windows import windows_of
 from kvorum.toolkit import check_store, sleep_while_open
+from kvorum.toolkit._inner import monotonic
 
 _FIRST_JITTER_SECONDS: Final = 0.01
 """The maximum that `acquire` adds to its first pause. It doubles with each refusal, because each

@@ -38,8 +38,8 @@ from pathlib import Path
 from time import monotonic
 from typing import Final, NamedTuple
 
-from kvorum._shared.namespaces import DEFAULT
-from kvorum._shared.status import from_status
+from kvorum._base.protocol.namespaces import DEFAULT
+from kvorum._base.protocol.status import from_status
 from kvorum.errors import KvorumError, PermissionDenied, Unauthenticated
 from kvorum_node.access.audit_fields import call_keys, namespace_fields, shorten_keys, watch_fields
 from kvorum_node.access.audit_file import AuditFile

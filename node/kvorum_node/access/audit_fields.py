@@ -7,9 +7,9 @@ from typing import Any, Final
 from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from kvorum._shared.namespaces import DEFAULT
-from kvorum._shared.operations import ON_LEASES, ON_REVISIONS
-from kvorum.security.tokens import token_id, without_secrets
+from kvorum._base.protocol.namespaces import DEFAULT
+from kvorum._base.protocol.operations import ON_LEASES, ON_REVISIONS
+from kvorum._base.security.tokens import token_id, without_secrets
 from kvorum_node.validation import shown
 from kvorumpb.v1.access_pb2 import (
     AccessChange,

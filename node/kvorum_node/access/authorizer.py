@@ -5,7 +5,7 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 from urllib.parse import unquote
 
-from kvorum._shared.namespaces import DEFAULT
+from kvorum._base.protocol.namespaces import DEFAULT
 from kvorum.errors import KvorumError, Unauthenticated
 from kvorum_node.access.permissions import EVERYTHING, NOTHING, Permissions
 from kvorum_node.access.rules import Certificate, Rules, User

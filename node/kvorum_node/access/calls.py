@@ -13,7 +13,7 @@ Rules:
 
 from typing import NoReturn, assert_never
 
-from kvorum._shared.operations import KINDS, NO_KEYS
+from kvorum._base.protocol.operations import KINDS, NO_KEYS
 from kvorum.errors import PermissionDenied
 from kvorum_node.access.permissions import Permissions
 from kvorum_node.storage.layout import prefix_end

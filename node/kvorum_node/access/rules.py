@@ -4,9 +4,9 @@ from collections.abc import Mapping, Sequence
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
-from kvorum._shared.namespaces import DEFAULT
+from kvorum._base.protocol.namespaces import DEFAULT
+from kvorum._base.security.tokens import token_hash, token_id
 from kvorum.errors import Unauthenticated
-from kvorum.security.tokens import token_hash, token_id
 from kvorum_node.access.permissions import EVERYTHING, NOTHING, Permissions
 from kvorumpb.v1.access_pb2 import AccessRole, AccessRules, AccessToken
 

@@ -34,8 +34,8 @@ from dataclasses import dataclass
 from random import SystemRandom
 from typing import Final
 
-from kvorum._shared.network.cluster_client import STATUS_TIMEOUT_SECONDS
-from kvorum._shared.network.survey import Status, Survey
+from kvorum._base.network.cluster_client import STATUS_TIMEOUT_SECONDS
+from kvorum._base.network.survey import Status, Survey
 from kvorum.errors import DataDirectoryMismatch, KvorumError
 from kvorum_node.bootstrap.founding import Founding
 from kvorum_node.bootstrap.resolving import resolve

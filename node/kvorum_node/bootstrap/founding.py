@@ -32,8 +32,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, Protocol
 
-from kvorum._shared.network.survey import Survey
-from kvorum._shared.snapshot_file import SnapshotFile
+from kvorum._base.network.survey import Survey
+from kvorum._base.protocol.snapshot_file import SnapshotFile
 from kvorum.errors import KvorumError, StorageError
 from kvorum_node.bootstrap import new_cluster
 from kvorum_node.bootstrap.resolving import resolve

@@ -18,8 +18,8 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from kvorum._shared.network.cluster_client import PAUSE_SECONDS
-from kvorum._shared.network.survey import Status
+from kvorum._base.network.cluster_client import PAUSE_SECONDS
+from kvorum._base.network.survey import Status
 from kvorum.errors import KvorumError, NoLeader
 from kvorum_node.bootstrap import auto_join
 from kvorum_node.bootstrap.founding import Founding

@@ -31,7 +31,7 @@ is corrected before that (clock_reset.py).
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from kvorum._shared.snapshot_file import FILES, Section, SnapshotFile, format_of
+from kvorum._base.protocol.snapshot_file import FILES, Section, SnapshotFile, format_of
 from kvorum.errors import InvalidArgument
 from kvorum_node.bootstrap import clock_reset
 from kvorum_node.group.snapshots.adoption import (

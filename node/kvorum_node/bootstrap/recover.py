@@ -35,7 +35,7 @@ from pathlib import Path
 from google.protobuf.message import DecodeError
 
 from kvorum import limits
-from kvorum._shared.network.cluster_identity import are_related
+from kvorum._base.network.cluster_identity import are_related
 from kvorum.errors import KvorumError
 from kvorum_node.bootstrap.survivors import Replicas, best_replicas, copy_replica, stored_replicas
 from kvorum_node.group.snapshots.reconciliation import reconcile

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from kvorum._platform.system import sync_directory, sync_path
+from kvorum._base.platform.system import sync_directory, sync_path
 from kvorum.errors import StorageError
 from kvorum_node.raft.types import GroupId, NodeId, Position, node_of
 from kvorum_node.storage import layout

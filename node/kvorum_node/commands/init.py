@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from rich.markup import escape
 
-from kvorum._cli_base import console, paths
-from kvorum._cli_base.options import JsonOption
-from kvorum._shared.exposure import is_loopback
+from kvorum._base.protocol.exposure import is_loopback
+from kvorum._tools.cli_base import console, paths
+from kvorum._tools.cli_base.options import JsonOption
 from kvorum.errors import InvalidArgument
 
 if TYPE_CHECKING:

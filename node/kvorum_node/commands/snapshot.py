@@ -1,6 +1,7 @@
 """`kvorum snapshot verify | restore`, and the data for backups of an embedded store.
 
-kvorum/_shared/snapshot_file.py describes the file format. bootstrap/new_cluster.py restores a file.
+kvorum/_base/protocol/snapshot_file.py describes the file format. bootstrap/new_cluster.py restores
+a file.
 """
 
 import json
@@ -13,9 +14,9 @@ import typer
 from rich.markup import escape
 
 from kvorum import limits
-from kvorum._cli_base import console, snapshot_view
-from kvorum._cli_base.options import STDIN, JsonOption
-from kvorum._cli_base.paths import open_source, size_of
+from kvorum._tools.cli_base import console, snapshot_view
+from kvorum._tools.cli_base.options import STDIN, JsonOption
+from kvorum._tools.cli_base.paths import open_source, size_of
 from kvorum.errors import StorageError
 from kvorum.units import format_size
 from kvorum_node.commands.init import (
@@ -26,7 +27,7 @@ from kvorum_node.commands.init import (
 )
 
 if TYPE_CHECKING:
-    from kvorum._shared.snapshot_file import SnapshotFile
+    from kvorum._base.protocol.snapshot_file import SnapshotFile
     from kvorumpb.v1.cluster_pb2 import SaveSnapshotResponse
 
 SHOWN_DIGITS: Final = 16
@@ -211,7 +212,7 @@ async def export_directory(
 @contextmanager
 def _open_snapshot(name: str) -> "Iterator[tuple[SnapshotFile, int | None]]":
     """Open a snapshot file. Returns its size, too, or None if the size is unknown."""
-    from kvorum._shared.snapshot_file import SnapshotFile  # noqa: PLC0415 - imports protobuf
+    from kvorum._base.protocol.snapshot_file import SnapshotFile  # noqa: PLC0415 - imports protobuf
 
     with open_source(name) as source:
         yield SnapshotFile(source, "stdin" if name == STDIN else name), size_of(source)

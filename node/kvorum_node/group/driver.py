@@ -39,7 +39,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 
-from kvorum._platform.os_threads import WorkerThread
+from kvorum._base.platform.os_threads import WorkerThread
 from kvorum.errors import OutcomeUnknown, StorageError
 from kvorum_node.group.group import Group
 from kvorum_node.group.log_limits import Cut, LogSize, next_cut

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
-from kvorum._platform.os_threads import WorkerThread
+from kvorum._base.platform.os_threads import WorkerThread
 from kvorum_node.group.sync_timer import Measurement, SyncTimer
 from kvorum_node.stats import timed
 

@@ -28,7 +28,7 @@ from contextlib import AbstractAsyncContextManager, closing, suppress
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
-from kvorum._shared.namespaces import group_reference
+from kvorum._base.protocol.namespaces import group_reference
 from kvorum.errors import DeadlineExceeded, KvorumError, OutcomeUnknown, StateCorrupt, StorageError
 from kvorum_node.background import cancel_tasks
 from kvorum_node.group.group import Group

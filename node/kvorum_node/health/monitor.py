@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Mapping
 from pathlib import Path
 
-from kvorum._platform.os_threads import WorkerThread
+from kvorum._base.platform.os_threads import WorkerThread
 from kvorum_node.group.group import Group
 from kvorum_node.group.sync_timer import Measurement
 from kvorum_node.health.diagnosis import HANG_SECONDS, Check, Diagnosis

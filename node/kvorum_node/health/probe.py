@@ -6,7 +6,7 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryFile
 
-from kvorum._platform import system
+from kvorum._base.platform import system
 from kvorum_node.group.sync_timer import Measurement, SyncTimer
 
 

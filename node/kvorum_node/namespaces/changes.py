@@ -8,7 +8,7 @@ import math
 from collections.abc import Iterable
 
 from kvorum import limits
-from kvorum._shared import namespaces
+from kvorum._base.protocol import namespaces
 from kvorum.errors import InvalidArgument, KvorumError, NamespaceExists, Overloaded, QuotaExceeded
 from kvorum_node.namespaces.leaders import choose_first_leaders
 from kvorum_node.namespaces.placement import Layout, Nodes, wanted_replicas

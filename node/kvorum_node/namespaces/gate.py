@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
-from kvorum._shared import namespaces
+from kvorum._base.protocol import namespaces
 from kvorum.errors import (
     DeadlineExceeded,
     KvorumError,

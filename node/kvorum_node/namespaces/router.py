@@ -14,9 +14,9 @@ from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import Any, Final, Protocol
 
-from kvorum._shared import namespaces
-from kvorum._shared.namespaces import MAP_REQUESTS
-from kvorum._shared.partitions import partition_of_call
+from kvorum._base.protocol import namespaces
+from kvorum._base.protocol.namespaces import MAP_REQUESTS
+from kvorum._base.protocol.partitions import partition_of_call
 from kvorum.errors import (
     CrossPartition,
     KvorumError,

@@ -4,7 +4,7 @@ import re
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from kvorum._shared import namespaces
+from kvorum._base.protocol import namespaces
 from kvorum.errors import NamespaceNotFound
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, NodeId, node_of
 from kvorumpb.v1.namespace_pb2 import Catalogue, CatalogueGroup, CatalogueNamespace

@@ -5,7 +5,7 @@ import logging
 import psutil
 
 from kvorum import limits
-from kvorum._platform import system
+from kvorum._base.platform import system
 from kvorum_node.storage.file_budget import HOW_TO_RAISE, FileBudget
 
 logger = logging.getLogger("kvorum.node")

@@ -13,7 +13,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
-from kvorum._shared import namespaces
+from kvorum._base.protocol import namespaces
 from kvorum_node.node import Node
 from kvorum_node.observability.transfers import transfers_of
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, NodeId, node_of

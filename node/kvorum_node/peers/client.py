@@ -2,8 +2,8 @@
 
 from collections.abc import Iterable
 
-from kvorum._shared.network.cluster_client import STATUS_TIMEOUT_SECONDS, ClusterClient
-from kvorum.security.connection import Security
+from kvorum._base.network.cluster_client import STATUS_TIMEOUT_SECONDS, ClusterClient
+from kvorum._base.security.connection import Security
 from kvorum_node.peers.security import PeerSecurity
 from kvorumpb.v1.raft_pb2 import ConfirmEmptyRequest, ConfirmEmptyResponse
 

@@ -12,11 +12,11 @@ from typing import Final
 
 import grpc
 
+from kvorum._base.security.connection import Security
+from kvorum._base.security.diagnosis import NO_TLS, find_tls_problem
+from kvorum._base.security.files import Files
+from kvorum._base.security.tls import TLS
 from kvorum.errors import CertificateInvalid
-from kvorum.security.connection import Security
-from kvorum.security.diagnosis import NO_TLS, find_tls_problem
-from kvorum.security.files import Files
-from kvorum.security.tls import TLS
 
 _LOOK_SECONDS: Final = 1.0
 
@@ -63,7 +63,7 @@ class PeerSecurity(Security):
     def _load(self, tls: TLS, previous: Files | None) -> Files:
         """Check the files like the ports of the node, so that a bad renewal separates no nodes."""
         # Imported here, because a store in memory has to work without the library cryptography.
-        from kvorum.security.node_files import NodeFiles, load_node_files  # noqa: PLC0415 - as said
+        from kvorum._base.security.node_files import NodeFiles, load_node_files  # noqa: PLC0415 - as said
 
         files = load_node_files(tls, previous)
         if files.client_problem and isinstance(previous, NodeFiles) and not previous.client_problem:

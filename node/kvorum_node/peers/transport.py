@@ -25,7 +25,7 @@ import grpc
 import grpc.aio
 
 from kvorum import limits
-from kvorum._shared.network.channels import (
+from kvorum._base.network.channels import (
     MAX_CONNECT_SECONDS,
     MAX_REDIAL_SECONDS,
     MIN_REDIAL_SECONDS,
@@ -33,9 +33,9 @@ from kvorum._shared.network.channels import (
     is_connected,
     redial_seconds,
 )
-from kvorum._shared.network.stream_errors import WRITE_ERRORS, original_error
-from kvorum._shared.status import from_rpc_error
-from kvorum._shared.version import installed_version
+from kvorum._base.network.stream_errors import WRITE_ERRORS, original_error
+from kvorum._base.protocol.status import from_rpc_error
+from kvorum._base.protocol.version import installed_version
 from kvorum.errors import DataDirectoryLost, KvorumError, RemovedFromCluster
 from kvorum_node.background import cancel_tasks
 from kvorum_node.group.feature_level import Report

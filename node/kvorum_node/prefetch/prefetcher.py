@@ -17,7 +17,7 @@ from math import ceil
 from typing import Final, NamedTuple, Self, TypeAlias
 
 from kvorum import limits
-from kvorum._shared.declined import DECLINED
+from kvorum._base.protocol.declined import DECLINED
 from kvorum.errors import KvorumError
 from kvorum_node.load import DiskWaits
 from kvorum_node.machine.steps import Steps

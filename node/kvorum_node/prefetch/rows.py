@@ -8,7 +8,7 @@ from functools import partial
 from itertools import filterfalse, islice
 from typing import NamedTuple
 
-from kvorum._shared.operations import KINDS
+from kvorum._base.protocol.operations import KINDS
 from kvorum_node.machine import Machine, records
 from kvorum_node.machine.commands import decode_batch
 from kvorum_node.machine.tables import Tables

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from queue import Empty, SimpleQueue
 
-from kvorum._platform.os_threads import OSThread
+from kvorum._base.platform.os_threads import OSThread
 
 
 class Threads:

@@ -11,10 +11,10 @@ from typing import Final
 
 import grpc
 
-from kvorum.security.certificates import Kind, is_valid_for
-from kvorum.security.files import Reloader
-from kvorum.security.node_files import NodeFiles, load_node_files
-from kvorum.security.tls import TLS
+from kvorum._base.security.certificates import Kind, is_valid_for
+from kvorum._base.security.files import Reloader
+from kvorum._base.security.node_files import NodeFiles, load_node_files
+from kvorum._base.security.tls import TLS
 
 WARNING_DAYS: Final = 14
 """The node warns when the certificate expires in less than this number of days."""

@@ -23,7 +23,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from kvorum._shared.network.survey import Status
+from kvorum._base.network.survey import Status
 from kvorum.errors import DataDirectoryMismatch
 from kvorum_node.bootstrap.resolving import resolve
 from kvorum_node.config import NodeConfig, parse_name

@@ -9,8 +9,8 @@ from typing import Any, Final
 import grpc
 import grpc.aio
 
-from kvorum._platform import uninstrumented
-from kvorum._platform.poller import prepare_poller
+from kvorum._base.platform import uninstrumented
+from kvorum._base.platform.poller import prepare_poller
 from kvorum_node.config import NodeConfig
 from kvorum_node.process.certificates import NodeCertificate
 from kvorum_node.process.ports import address_in_use

@@ -11,8 +11,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from kvorum._shared.exposure import OPEN_WARNING
-from kvorum._shared.network.cluster_client import ClusterClient
+from kvorum._base.network.cluster_client import ClusterClient
+from kvorum._base.protocol.exposure import OPEN_WARNING
 from kvorum.errors import KvorumError
 from kvorum_node.config import NodeConfig
 from kvorum_node.node import Node

@@ -15,9 +15,9 @@ import grpc.aio
 from grpc_health.v1 import health_pb2_grpc
 from grpc_health.v1.health import SERVICE_NAME as HEALTH_SERVICE
 
-from kvorum._platform import system, uninstrumented
-from kvorum._platform.poller import prepare_poller
-from kvorum._shared.network.port_claim import claim_port, try_to_bind
+from kvorum._base.network.port_claim import claim_port, try_to_bind
+from kvorum._base.platform import system, uninstrumented
+from kvorum._base.platform.poller import prepare_poller
 from kvorum.errors import KvorumError
 from kvorum_node.access.audit import Audit
 from kvorum_node.config import NodeConfig

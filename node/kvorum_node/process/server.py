@@ -28,8 +28,11 @@ from importlib import import_module
 from pathlib import Path
 from typing import Final, TypeVar
 
-from kvorum._platform import system
-from kvorum._shared.version import installed_version
+from kvorum._base.platform import system
+from kvorum._base.protocol.version import installed_version
+from kvorum._base.security.connection import Security
+from kvorum._base.security.diagnosis import find_reason
+from kvorum._base.security.handshake import NotYetValid
 from kvorum.errors import (
     CertificateInvalid,
     DataDirectoryLost,
@@ -39,9 +42,6 @@ from kvorum.errors import (
     StateCorrupt,
     StorageError,
 )
-from kvorum.security.connection import Security
-from kvorum.security.diagnosis import find_reason
-from kvorum.security.handshake import NotYetValid
 from kvorum_node.access.audit import Audit
 from kvorum_node.background import cancel_tasks
 from kvorum_node.bootstrap.founding import Founding

@@ -22,7 +22,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from typing import Final, Self, TypeVar
 
-from kvorum._platform import system
+from kvorum._base.platform import system
 from kvorum_node.background import cancel_tasks
 
 HANDOVER_SECONDS: Final = 5.0

@@ -22,7 +22,7 @@ Rules:
 from dataclasses import dataclass
 from weakref import WeakValueDictionary
 
-from kvorum._shared.operations import is_limiter_key, qualified_key
+from kvorum._base.protocol.operations import is_limiter_key, qualified_key
 from kvorum.errors import StorageError
 from kvorum_node.group.group import Group
 from kvorum_node.group.newest_state import LeaderCatchUp

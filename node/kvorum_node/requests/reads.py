@@ -14,7 +14,7 @@ from typing import Final
 from google.rpc.status_pb2 import Status
 
 from kvorum import limits
-from kvorum._shared.status import to_status
+from kvorum._base.protocol.status import to_status
 from kvorum.errors import (
     Compacted,
     DeadlineExceeded,

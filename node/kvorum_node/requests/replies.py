@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Sequence
 
 from kvorum import limits
-from kvorum._shared.status import to_status
+from kvorum._base.protocol.status import to_status
 from kvorum.errors import (
     ClientForgotten,
     Compacted,

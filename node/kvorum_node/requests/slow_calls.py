@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from kvorum._shared.namespaces import DEFAULT
+from kvorum._base.protocol.namespaces import DEFAULT
 from kvorum_node.access.authorizer import Caller, client_name
 from kvorum_node.group.group import Group
 from kvorum_node.requests.subjects import Subject, subjects_of_call, subjects_of_transaction

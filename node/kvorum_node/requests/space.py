@@ -29,8 +29,8 @@ from dataclasses import dataclass
 from shutil import disk_usage
 from typing import Final, assert_never
 
-from kvorum._platform.os_threads import WorkerThread
-from kvorum._shared.operations import KINDS
+from kvorum._base.platform.os_threads import WorkerThread
+from kvorum._base.protocol.operations import KINDS
 from kvorum.errors import QuotaExceeded, StorageError
 from kvorum.limits import MIB
 from kvorum_node.storage import rewrites

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from os.path import commonprefix
 from typing import Final, NamedTuple
 
-from kvorum._shared.operations import KINDS
+from kvorum._base.protocol.operations import KINDS
 from kvorum_node.storage.layout import prefix_end
 from kvorumpb.v1.command_pb2 import KeyRange, Transaction
 from kvorumpb.v1.kv_pb2 import Call, ListRequest

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from kvorum import limits
-from kvorum._shared.operations import READING, is_read_only
+from kvorum._base.protocol.operations import READING, is_read_only
 from kvorum.errors import InvalidArgument
 from kvorum_node import validation
 from kvorum_node.access.audit import Action

@@ -11,8 +11,8 @@ from contextvars import ContextVar
 from enum import Enum
 from typing import Any, Final
 
-from kvorum._shared import namespaces
-from kvorum._shared.status import to_status
+from kvorum._base.protocol import namespaces
+from kvorum._base.protocol.status import to_status
 from kvorum.errors import KvorumError, PermissionDenied, Unauthenticated, Unavailable
 from kvorum_node.access.audit import Audit
 from kvorum_node.access.audit_fields import request_fields

@@ -10,7 +10,7 @@ import grpc
 import grpc.aio
 from google.protobuf.message import Message
 
-from kvorum._shared.status import to_status
+from kvorum._base.protocol.status import to_status
 from kvorum.errors import DeadlineExceeded, InvalidArgument, KvorumError, MembershipChangeRefused
 from kvorum_node.config import check_member_address, parse_name
 from kvorum_node.group.snapshots.export import STALLED_SECONDS, refuse_incomplete

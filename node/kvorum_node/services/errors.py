@@ -14,7 +14,7 @@ from google.rpc.error_details_pb2 import ErrorInfo
 from google.rpc.status_pb2 import Status
 
 from kvorum import limits
-from kvorum._shared.status import DETAILS_KEY
+from kvorum._base.protocol.status import DETAILS_KEY
 
 Context = grpc.aio.ServicerContext[Any, Any]
 

@@ -12,10 +12,10 @@ from typing import Any, Final, Self
 import grpc
 import grpc.aio
 
-from kvorum._platform import forks, uninstrumented
-from kvorum._platform.poller import prepare_poller
-from kvorum._shared.network.channels import connect
-from kvorum._shared.status import from_rpc_error, is_from_node, to_status
+from kvorum._base.network.channels import connect
+from kvorum._base.platform import forks, uninstrumented
+from kvorum._base.platform.poller import prepare_poller
+from kvorum._base.protocol.status import from_rpc_error, is_from_node, to_status
 from kvorum.errors import DeadlineExceeded, KvorumError, Unavailable
 from kvorum_node.group.snapshots.export import STALLED_SECONDS
 from kvorum_node.node import Node

@@ -9,8 +9,8 @@ import grpc
 import grpc.aio
 from google.protobuf.message import DecodeError
 
-from kvorum._shared.network.relaying import WANTS_FORWARDING
-from kvorum._shared.status import to_status
+from kvorum._base.network.relaying import WANTS_FORWARDING
+from kvorum._base.protocol.status import to_status
 from kvorum.errors import InvalidArgument, KvorumError, NamespaceNotFound
 from kvorum_node.node import Node
 from kvorum_node.services.authentication import FORWARDED, current_caller

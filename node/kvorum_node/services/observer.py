@@ -14,7 +14,7 @@ from typing import Any, Final, TypeAlias, TypeVar
 import grpc
 import grpc.aio
 
-from kvorum._shared.status import to_status
+from kvorum._base.protocol.status import to_status
 from kvorum.errors import KvorumError
 from kvorum_node.budget import RETRY_DELAY_MS, Budget
 from kvorum_node.services.arrival import Arrivals

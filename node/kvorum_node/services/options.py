@@ -1,12 +1,12 @@
 """The options of all gRPC servers."""
 
 from kvorum import limits
-from kvorum._shared.network.channels import QUEUED_PING_TIMEOUT_MS
+from kvorum._base.network.channels import QUEUED_PING_TIMEOUT_MS
 
 SERVER_OPTIONS: list[tuple[str, int]] = [
     ("grpc.max_send_message_length", limits.MAX_MESSAGE_BYTES),
     ("grpc.max_receive_message_length", limits.MAX_MESSAGE_BYTES),
-    ("grpc.http2.bdp_probe", 0),  # as in kvorum/_shared/network/channels.py
+    ("grpc.http2.bdp_probe", 0),  # as in kvorum/_base/network/channels.py
     # gRPC buffers this much for each stream before the node reads it, outside of any budget.
     ("grpc.http2.lookahead_bytes", 256 * limits.KIB),
     # Refusing a unary call in Python costs almost as much as serving it. Under overload, gRPC
@@ -28,6 +28,6 @@ PING_OPTIONS: list[tuple[str, int]] = [
     # These pings only free the resources of frozen clients. The timeout is therefore generous: some
     # gRPC libraries do not answer while their program computes, and a ping waits behind a download.
     ("grpc.http2.ping_timeout_ms", QUEUED_PING_TIMEOUT_MS),
-    ("grpc.keepalive_timeout_ms", 3_000),  # as in kvorum/_shared/network/channels.py
+    ("grpc.keepalive_timeout_ms", 3_000),  # as in kvorum/_base/network/channels.py
 ]
 """The additional options of servers on TCP ports, which detect dead clients."""

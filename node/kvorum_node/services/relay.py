@@ -1,4 +1,4 @@
-"""Relays RPCs to other members, for clients that cannot reach them (_shared/network/relaying.py).
+"""Relays RPCs to other members, for clients that cannot reach them (_base/network/relaying.py).
 
 The relay copies the messages of any method in both directions, without decoding them. The member
 therefore handles the RPC as if the client had made it: it checks the permissions, recognizes
@@ -25,11 +25,11 @@ from typing import Any, Final, NoReturn
 import grpc
 import grpc.aio
 
-from kvorum._shared import namespaces
-from kvorum._shared.network.channels import Channels
-from kvorum._shared.network.relaying import ACCEPTS_REDIRECTS, MEMBER
-from kvorum._shared.network.stream_errors import WRITE_ERRORS, original_error
-from kvorum._shared.status import DETAILS_KEY, describe, to_status
+from kvorum._base.network.channels import Channels
+from kvorum._base.network.relaying import ACCEPTS_REDIRECTS, MEMBER
+from kvorum._base.network.stream_errors import WRITE_ERRORS, original_error
+from kvorum._base.protocol import namespaces
+from kvorum._base.protocol.status import DETAILS_KEY, describe, to_status
 from kvorum.errors import Overloaded, Unavailable
 from kvorum_node.budget import RETRY_DELAY_MS, SMALL_BYTES
 from kvorum_node.node import Node

@@ -11,7 +11,7 @@ Rules:
 
 import asyncio
 
-from kvorum._shared.status import from_status
+from kvorum._base.protocol.status import from_status
 from kvorum.errors import OperationFailed
 from kvorumpb.v1.kv_pb2 import Call, Reply
 

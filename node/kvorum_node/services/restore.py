@@ -9,7 +9,7 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from kvorum._shared.status import to_status
+from kvorum._base.protocol.status import to_status
 from kvorum.errors import DeadlineExceeded, InvalidArgument, KvorumError
 from kvorum_node import validation
 from kvorum_node.access.audit_fields import namespace_fields

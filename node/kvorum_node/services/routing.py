@@ -1,7 +1,7 @@
 """Finds the group that an RPC selects."""
 
-from kvorum._shared import namespaces
-from kvorum._shared.status import to_status
+from kvorum._base.protocol import namespaces
+from kvorum._base.protocol.status import to_status
 from kvorum.errors import CrossPartition, KvorumError
 from kvorum_node.node import Node
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId

@@ -19,9 +19,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 
 from kvorum import limits
-from kvorum._shared.namespaces import group_reference
-from kvorum._shared.operations import is_renewal
-from kvorum._shared.status import to_status
+from kvorum._base.protocol.namespaces import group_reference
+from kvorum._base.protocol.operations import is_renewal
+from kvorum._base.protocol.status import to_status
 from kvorum.errors import KvorumError, Overloaded
 from kvorum_node.access.authorizer import Caller
 from kvorum_node.budget import RETRY_DELAY_MS, SMALL_BYTES, Reservation

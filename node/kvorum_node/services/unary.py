@@ -17,13 +17,13 @@ from google.protobuf.message import DecodeError, Message
 from google.rpc.status_pb2 import Status
 
 from kvorum import limits
-from kvorum._shared import namespaces
-from kvorum._shared.merged_list import MergedList
-from kvorum._shared.namespaces import MAP_REQUESTS
-from kvorum._shared.network.cluster_view import Route
-from kvorum._shared.operations import is_renewal
-from kvorum._shared.partitions import partition_of_call
-from kvorum._shared.status import from_status, to_status
+from kvorum._base.network.cluster_view import Route
+from kvorum._base.protocol import namespaces
+from kvorum._base.protocol.merged_list import MergedList
+from kvorum._base.protocol.namespaces import MAP_REQUESTS
+from kvorum._base.protocol.operations import is_renewal
+from kvorum._base.protocol.partitions import partition_of_call
+from kvorum._base.protocol.status import from_status, to_status
 from kvorum.errors import InvalidArgument, KvorumError, OutcomeUnknown, Overloaded, ShuttingDown
 from kvorum_node.budget import RETRY_DELAY_MS, SMALL_BYTES, Reservation
 from kvorum_node.node import Node

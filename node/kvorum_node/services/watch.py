@@ -16,10 +16,10 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from kvorum._shared import namespaces
-from kvorum._shared.network.relaying import ACCEPTS_REDIRECTS
-from kvorum._shared.partitions import partition_of_watch
-from kvorum._shared.status import to_status
+from kvorum._base.network.relaying import ACCEPTS_REDIRECTS
+from kvorum._base.protocol import namespaces
+from kvorum._base.protocol.partitions import partition_of_watch
+from kvorum._base.protocol.status import to_status
 from kvorum.errors import KvorumError, PermissionDenied, Unavailable
 from kvorum_node.access.audit import Audit
 from kvorum_node.access.authorizer import Authorizer, Caller

@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Final
 
 from kvorum import limits
-from kvorum._platform import descriptors, forks, system
-from kvorum._platform.os_threads import after_exit_handlers
-from kvorum._platform.primitives import sleep
-from kvorum._platform.process_stamp import PerProcess
-from kvorum._shared.change_table import ChangeTable
+from kvorum._base.platform import descriptors, forks, system
+from kvorum._base.platform.os_threads import after_exit_handlers
+from kvorum._base.platform.primitives import sleep
+from kvorum._base.platform.process_stamp import PerProcess
+from kvorum._base.protocol.change_table import ChangeTable
 from kvorum.errors import Closed, DataDirectoryInUse, StorageError, Unavailable
 from kvorum_node.embedded import EmbeddedNode
 from kvorum_node.sharing.launcher import start_helper

@@ -24,9 +24,9 @@ from typing import Final
 
 from google.rpc.status_pb2 import Status
 
-from kvorum._platform import descriptors, system
-from kvorum._shared.status import to_status
-from kvorum._shared.version import installed_version
+from kvorum._base.platform import descriptors, system
+from kvorum._base.protocol.status import to_status
+from kvorum._base.protocol.version import installed_version
 from kvorum.errors import KvorumError, StorageError
 from kvorum_node.sharing.launcher import LOCK_DESCRIPTOR
 from kvorum_node.sharing.owner import Owner

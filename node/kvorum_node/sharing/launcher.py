@@ -10,9 +10,9 @@ from typing import Final
 
 from google.rpc.status_pb2 import Status
 
-from kvorum._platform import descriptors
-from kvorum._platform.primitives import posix_spawn, waitpid
-from kvorum._shared.status import from_status
+from kvorum._base.platform import descriptors
+from kvorum._base.platform.primitives import posix_spawn, waitpid
+from kvorum._base.protocol.status import from_status
 
 LOCK_DESCRIPTOR: Final = 3
 _MODULE: Final = "kvorum_node.sharing.helper"

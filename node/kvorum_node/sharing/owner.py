@@ -7,8 +7,8 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, cast
 
-from kvorum._platform import descriptors, forks, system
-from kvorum._shared.change_table import TABLE_BYTES, ChangeTable
+from kvorum._base.platform import descriptors, forks, system
+from kvorum._base.protocol.change_table import TABLE_BYTES, ChangeTable
 from kvorum.errors import KvorumError
 from kvorum_node.embedded import EmbeddedNode
 from kvorum_node.node import Node

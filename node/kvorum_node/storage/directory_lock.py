@@ -7,9 +7,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from kvorum._platform import system
-from kvorum._platform.descriptors import FileLock
-from kvorum._platform.system import sync_directory, try_lock
+from kvorum._base.platform import system
+from kvorum._base.platform.descriptors import FileLock
+from kvorum._base.platform.system import sync_directory, try_lock
 from kvorum.errors import DataDirectoryInUse, StorageError
 from kvorum_node.storage.pinned_folder import PinnedFolder, is_at
 

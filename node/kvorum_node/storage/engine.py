@@ -20,7 +20,7 @@ from itertools import islice
 from typing import Final, Generic, Protocol, TypeAlias, TypeVar
 from weakref import ref
 
-from kvorum._shared.declined import Declined
+from kvorum._base.protocol.declined import Declined
 from kvorum.errors import KvorumError, StorageError
 
 S = TypeVar("S")

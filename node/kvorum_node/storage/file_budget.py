@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from typing import Final, Self
 
 from kvorum import limits
-from kvorum._platform import system
+from kvorum._base.platform import system
 from kvorum.errors import LimitExceeded
 
 FIXED_FILES: Final = 7

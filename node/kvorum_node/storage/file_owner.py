@@ -10,7 +10,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
-from kvorum._platform import descriptors
+from kvorum._base.platform import descriptors
 
 
 def hand_over(directory: Path, names: Collection[str], owner: os.stat_result) -> None:

@@ -14,9 +14,9 @@ import atexit
 from collections.abc import Callable
 from typing import Final
 
-from kvorum._platform import system
-from kvorum._platform.primitives import sleep
-from kvorum._platform.process_stamp import ProcessStamp
+from kvorum._base.platform import system
+from kvorum._base.platform.primitives import sleep
+from kvorum._base.platform.process_stamp import ProcessStamp
 from kvorum.errors import StorageError
 
 _ENDING_SECONDS: Final = 0.01

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import psutil
 
-from kvorum._platform import system
+from kvorum._base.platform import system
 from kvorum_node.storage.sharing_folder import last_helper
 
 

@@ -12,7 +12,7 @@ from typing import Protocol, cast
 
 from sortedcontainers import SortedDict
 
-from kvorum._shared.declined import Declined
+from kvorum._base.protocol.declined import Declined
 from kvorum.errors import StorageError
 from kvorum_node.storage.engine import Batch, Family, FileHold, RowKey, WeakScans, count_in_parts
 

@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from kvorum._platform import descriptors, system
+from kvorum._base.platform import descriptors, system
 
 
 class PinnedFolder:

@@ -23,8 +23,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple, Self
 
-from kvorum._platform import descriptors
-from kvorum._platform.process_stamp import ProcessStamp
+from kvorum._base.platform import descriptors
+from kvorum._base.platform.process_stamp import ProcessStamp
 from kvorum_node.storage.directory_lock import last_pid
 from kvorum_node.storage.pinned_folder import PinnedFolder, is_at
 

@@ -13,7 +13,7 @@ from contextlib import AbstractAsyncContextManager, ExitStack, suppress
 from pathlib import Path
 from shutil import disk_usage, rmtree
 
-from kvorum._platform.system import sync_directory
+from kvorum._base.platform.system import sync_directory
 from kvorum.errors import StorageError
 from kvorum_node.raft.types import GroupId
 from kvorum_node.storage import checkpoint

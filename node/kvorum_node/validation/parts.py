@@ -9,7 +9,7 @@ from typing import Final
 from google.protobuf.message import Message
 
 from kvorum import limits
-from kvorum._shared import namespaces
+from kvorum._base.protocol import namespaces
 from kvorum.errors import InvalidArgument, LimitExceeded, NamespaceNotFound
 from kvorum_node.unknown_fields import has_unknown_fields
 from kvorumpb.v1.command_pb2 import IndexEntry, KeyRange

@@ -7,7 +7,7 @@ the cost is never above the capacity of the limit.
 from typing import Final
 
 from kvorum import limits
-from kvorum._shared.operations import qualified_key
+from kvorum._base.protocol.operations import qualified_key
 from kvorum.errors import InvalidArgument, LimitExceeded
 from kvorum_node.validation.parts import shown, too_long
 from kvorumpb.v1.command_pb2 import RateLimit, RateLimitOperation

@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import Callable
 
 from kvorum import limits
-from kvorum._shared.status import to_status
+from kvorum._base.protocol.status import to_status
 from kvorum_node.machine import Machine
 from kvorum_node.machine.steps import Steps
 from kvorum_node.pacing import run_in_slices

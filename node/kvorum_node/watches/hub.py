@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
 from kvorum import limits
-from kvorum._shared.status import to_status
+from kvorum._base.protocol.status import to_status
 from kvorum.errors import (
     FutureRevision,
     KvorumError,

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 from google.rpc.status_pb2 import Status
 
 from kvorum import limits
-from kvorum._shared.status import to_status
+from kvorum._base.protocol.status import to_status
 from kvorum.errors import InvalidArgument, KvorumError
 from kvorum_node import validation
 from kvorum_node.budget import SMALL_BYTES, Reservation, Share, give_up

@@ -14,7 +14,7 @@ import pytest
 
 import kvorum
 import kvorum_node
-from kvorum._platform import system
+from kvorum._base.platform import system
 from kvorum._transport.cluster.backend import ClusterBackend
 from kvorum_node.storage.directory_lock import is_open
 from kvorum_node.storage.sharing_folder import helper_log, last_helper

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import kvorum
-from kvorum._platform import system
+from kvorum._base.platform import system
 from kvorum._transport.embedded.backend import EmbeddedBackend
 from kvorum_node.group import housekeeping
 from kvorum_node.services.guests import GuestServer

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import kvorum
-from kvorum._shared.network import channels
+from kvorum._base.network import channels
 from kvorum.patterns.sync import Lock
 from kvorum_node.storage.directory_lock import is_open, last_pid
 from kvorum_node.storage.sharing_folder import last_helper
@@ -240,7 +240,7 @@ asyncio.run(main())
 def test_a_child_exits_with_its_status(tmp_path: Path, has_glibc: bool) -> None:
     """RocksDB would join threads that the child does not have."""
     program = f"""
-from kvorum._platform import system
+from kvorum._base.platform import system
 from kvorum_node.storage import forked_rocksdb
 system.IS_LINUX &= {has_glibc}
 forked_rocksdb._ENDING_SECONDS = 0.5  # for a busy machine

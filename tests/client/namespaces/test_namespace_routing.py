@@ -12,11 +12,11 @@ import pytest
 
 import kvorum
 from kvorum import KV, Closed, InvalidArgument, NamespaceInfo, NamespaceNotFound
+from kvorum._tools.admin.cluster import ClusterAdmin
+from kvorum._tools.local_cluster.cluster import LocalCluster
 from kvorum._transport import resolver
 from kvorum._transport.cluster import blocking_sessions, leader_search
-from kvorum.admin import ClusterAdmin
 from kvorum.errors import KvorumError
-from kvorum.local_cluster.cluster import LocalCluster
 from kvorum_node.raft.types import GroupId
 from kvorumpb.v1.kv_pb2 import Call, GetRequest, Reply
 from kvorumpb.v1.namespace_pb2 import GroupInfo

@@ -23,7 +23,7 @@ from kvorum import (
     SyncKV,
     toolkit,
 )
-from kvorum._threads.loop_thread import LoopThread
+from kvorum._base.threads.loop_thread import LoopThread
 from kvorum._transport.resolver import Resolver
 from tests.support.node.node_group import NEWEST, NodeGroup
 

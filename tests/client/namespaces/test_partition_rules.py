@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from kvorum import CrossPartition, InvalidCursor, limits
-from kvorum._shared.merged_list import MergedList
-from kvorum._shared.namespaces import hash_tag, partition_of, tag_of_partition
-from kvorum._shared.partitions import key_of_range, key_of_rate_limit
+from kvorum._base.protocol.merged_list import MergedList
+from kvorum._base.protocol.namespaces import hash_tag, partition_of, tag_of_partition
+from kvorum._base.protocol.partitions import key_of_range, key_of_rate_limit
 from kvorumpb.v1.command_pb2 import KeyRange, Record
 from kvorumpb.v1.kv_pb2 import ListRequest, ListResponse
 

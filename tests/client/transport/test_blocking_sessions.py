@@ -18,10 +18,10 @@ from kvorum import (
     PermissionDenied,
     SyncKV,
 )
-from kvorum._platform import grpc_stream
-from kvorum._threads.loop_thread import LoopThread
+from kvorum._base.platform import grpc_stream
+from kvorum._base.threads.loop_thread import LoopThread
+from kvorum._tools.local_cluster.cluster import LocalCluster
 from kvorum._transport.cluster import advice, blocking_sessions
-from kvorum.local_cluster.cluster import LocalCluster
 from kvorumpb.v1.kv_pb2 import Leadership, SessionResponse
 from tests.support.client.fake_server import FakeNode, Nodes, first, silent, succeed, target_of
 from tests.support.eventually import eventually
@@ -261,7 +261,7 @@ with kvorum.open_sync(target) as owner, kvorum.open_sync(target, timeout=30) as 
 BUSY = """
 import random, signal, kvorum
 from kvorum._transport.cluster import blocking_sessions
-from kvorum._threads.loop_thread import LoopThread
+from kvorum._base.threads.loop_thread import LoopThread
 blocking_sessions.OPENING_CALLS, blocking_sessions.OPENING_SECONDS = 2, 3600
 kv = kvorum.open_sync(target, timeout=60)
 passed, call = [], LoopThread.call

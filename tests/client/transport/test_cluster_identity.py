@@ -6,7 +6,7 @@ import pytest
 
 import kvorum
 from kvorum import Compacted, DeadlineExceeded
-from kvorum._shared.network.cluster_identity import ClusterIdentity
+from kvorum._base.network.cluster_identity import ClusterIdentity
 from kvorum.errors import Unavailable
 from tests.support.client.fake_server import FakeNode, target_of
 from tests.support.client.fake_watches import WatchingNode, changes

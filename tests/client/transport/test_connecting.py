@@ -6,7 +6,7 @@ import pytest
 
 import kvorum
 from kvorum import KV
-from kvorum._shared.network import channels
+from kvorum._base.network import channels
 from tests.support.client.backends import backend_of
 from tests.support.client.fake_server import FakeNode, Nodes, silent
 from tests.support.eventually import DEADLINE_SECONDS, cancel, eventually

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from kvorum import KV, Closed, InvalidArgument, NoNodeReachable, OutcomeUnknown
-from kvorum._shared.network import endpoint
+from kvorum._base.network import endpoint
 from kvorum._transport.cluster import advice, patience
 from kvorum.errors import ClientForgotten, PermissionDenied
 from kvorumpb.v1.kv_pb2 import Call, Leadership, SessionResponse

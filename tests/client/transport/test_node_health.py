@@ -7,9 +7,9 @@ import pytest
 
 import kvorum
 from kvorum import limits
-from kvorum._shared.network import endpoint
-from kvorum._shared.network.cluster_view import ClusterView
-from kvorum._shared.network.endpoint import Endpoint, Health
+from kvorum._base.network import endpoint
+from kvorum._base.network.cluster_view import ClusterView
+from kvorum._base.network.endpoint import Endpoint, Health
 from kvorum._transport.cluster import patience, watches
 from kvorum.patterns.shared.supervision import supervised
 from kvorumpb.v1.watch_pb2 import WatchBegun, WatchUpdate

@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from kvorum import KV, DeadlineExceeded, NoNodeReachable, Overloaded, limits
-from kvorum._shared.outbox import Outbox, OutgoingCall
+from kvorum._base.protocol.outbox import Outbox, OutgoingCall
 from kvorum._transport.cluster import leader_search
 from kvorum.limits import MIB
 from kvorumpb.v1.kv_pb2 import Call, CallPart, Reply, ReplyPart, SessionRequest, SessionResponse

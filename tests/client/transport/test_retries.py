@@ -8,7 +8,7 @@ import pytest
 
 import kvorum
 from kvorum import KV, DeadlineExceeded, InvalidArgument, KvorumError, Overloaded, UniqueViolation
-from kvorum._shared import backoff
+from kvorum._base.protocol import backoff
 from kvorum._transport.cluster import backend
 from kvorum._transport.cluster.retries import MAX_TOKENS, RETRIES_PER_SECOND, RetryBudget
 from kvorumpb.v1.kv_pb2 import Call, Reply

@@ -19,7 +19,7 @@ from kvorum import (
     StorageError,
     Unavailable,
 )
-from kvorum._shared.status import DETAILS_KEY, from_rpc_error, from_status, to_status
+from kvorum._base.protocol.status import DETAILS_KEY, from_rpc_error, from_status, to_status
 from kvorum.errors import Code
 
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from kvorum import KV, DeadlineExceeded, OutcomeUnknown, Overloaded, limits
-from kvorum._shared import outbox
+from kvorum._base.protocol import outbox
 from kvorum._transport.cluster import advice, backend, follower_calls, patience
 from kvorumpb.v1.kv_pb2 import Call
 from tests.support.client.backends import advise, follower_in_use

@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 import kvorum
-from kvorum.local_cluster.processes import free_ports
+from kvorum._tools.local_cluster.processes import free_ports
 from tests.support.eventually import eventually
 from tests.support.node.secured import create_certificates
 
@@ -42,7 +42,7 @@ async def test_a_node_serves_beside_ten_thousand_idle_connections(tmp_path: Path
     port, peer_port = free_ports(2)
     address = f"127.0.0.1:{port}"
     command = [
-        *(sys.executable, "-m", "kvorum.cli", "node", "n1", f"--cluster=n1={address}"),
+        *(sys.executable, "-m", "kvorum", "node", "n1", f"--cluster=n1={address}"),
         *(f"--data-dir={tmp_path / 'n1'}", f"--listen={address}", f"--peer-port={peer_port}"),
         *(f"--{name.replace('_', '-')}={path}" for name, path in certificates.settings().items()),
     ]

@@ -13,8 +13,8 @@ import pytest
 
 import kvorum
 from kvorum import DeadlineExceeded, limits
-from kvorum.local_cluster.cluster import LocalCluster
-from kvorum.local_cluster.processes import free_ports
+from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._tools.local_cluster.processes import free_ports
 from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.node.secured import create_certificates
 
@@ -30,8 +30,8 @@ pytestmark = [
 PROGRAM = """
 import asyncio, sys
 import kvorum
-from kvorum.admin import ClusterAdmin
-from kvorum.security.connection import Security
+from kvorum._tools.admin.cluster import ClusterAdmin
+from kvorum._base.security.connection import Security
 
 async def main(address, ca):
     async with kvorum.open(f"kvorum://{address}", tls=ca, timeout=30) as kv:

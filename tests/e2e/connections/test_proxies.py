@@ -10,10 +10,10 @@ import pytest
 
 import kvorum
 from kvorum import KV, limits
+from kvorum._tools.admin.cluster import ClusterAdmin
+from kvorum._tools.local_cluster.cluster import LocalCluster
 from kvorum._transport.cluster import leader_search
-from kvorum.admin import ClusterAdmin
 from kvorum.errors import NoLeader
-from kvorum.local_cluster.cluster import LocalCluster
 from tests.support import command_line
 from tests.support.client.backends import backend_of, leader_session, sessions_of, watches_of
 from tests.support.cluster.workload import followers, until

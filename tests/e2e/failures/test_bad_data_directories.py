@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.local_cluster.processes import free_ports
+from kvorum._tools.local_cluster.processes import free_ports
 from kvorum_node.config import NodeConfig
 from kvorum_node.process.server import NOT_TO_BE_RESTARTED
 from kvorum_node.storage.data_directory import Identity, Storage
@@ -36,7 +36,7 @@ def command(
     """The command that starts the node with the directory."""
     listing = ",".join(f"{name}={address}" for name, address in members.items())
     return [
-        *(sys.executable, "-m", "kvorum.cli", "node", name),
+        *(sys.executable, "-m", "kvorum", "node", name),
         *("--data-dir", str(path)),
         *("--listen", members[name]),
         *(("--cluster", listing) if introduced else ()),

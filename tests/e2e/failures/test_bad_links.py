@@ -11,8 +11,8 @@ import psutil
 import pytest
 
 import kvorum
-from kvorum._shared.network import channels
-from kvorum.security.connection import Security
+from kvorum._base.network import channels
+from kvorum._base.security.connection import Security
 from kvorumpb.v1.kv_pb2 import GetRequest, PutRequest
 from tests.support import command_line
 from tests.support.client.backends import leader_session

@@ -11,9 +11,9 @@ import pytest
 
 import kvorum
 from kvorum import KV
+from kvorum._tools.local_cluster import processes
+from kvorum._tools.local_cluster.cluster import LocalCluster
 from kvorum.limits import KIB, MIB
-from kvorum.local_cluster import processes
-from kvorum.local_cluster.cluster import LocalCluster
 from tests.support.cluster.file_systems import small_file_system
 from tests.support.cluster.workload import Workload, assert_nothing_lost, followers, let_lead
 from tests.support.eventually import eventually

@@ -15,10 +15,10 @@ import pytest_asyncio
 
 import kvorum
 from kvorum import KV, limits
-from kvorum._shared.status import from_status
+from kvorum._base.protocol.status import from_status
+from kvorum._tools.local_cluster.cluster import LocalCluster
 from kvorum.errors import LimitExceeded
 from kvorum.limits import MIB
-from kvorum.local_cluster.cluster import LocalCluster
 from kvorumpb.v1 import kv_pb2
 from tests.support.cluster.peak import Peak
 from tests.support.cluster.workload import Workload, assert_nothing_lost, followers

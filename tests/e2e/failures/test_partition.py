@@ -12,13 +12,13 @@ from pathlib import Path
 import pytest
 
 import kvorum
-from kvorum._platform import system
-from kvorum.admin import ClusterAdmin
-from kvorum.local_cluster import partition
-from kvorum.local_cluster.cluster import LocalCluster
-from kvorum.local_cluster.cluster_file import NoClusterHere
-from kvorum.local_cluster.partition import CannotPartition, Partition
-from kvorum.local_cluster.rolling_restart import NotReady, rolling_restart
+from kvorum._base.platform import system
+from kvorum._tools.admin.cluster import ClusterAdmin
+from kvorum._tools.local_cluster import partition
+from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._tools.local_cluster.cluster_file import NoClusterHere
+from kvorum._tools.local_cluster.partition import CannotPartition, Partition
+from kvorum._tools.local_cluster.rolling_restart import NotReady, rolling_restart
 from kvorumpb.v1 import cluster_pb2
 from tests.support.cluster import lasting_nodes as shared
 from tests.support.cluster.clusters import PatientCluster

@@ -7,9 +7,9 @@ import pytest
 
 import kvorum
 from kvorum import KV, QuotaExceeded
-from kvorum.admin import ClusterAdmin
+from kvorum._tools.admin.cluster import ClusterAdmin
+from kvorum._tools.local_cluster.cluster import LocalCluster
 from kvorum.limits import MIB
-from kvorum.local_cluster.cluster import LocalCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.asyncio(loop_scope="session")]
 

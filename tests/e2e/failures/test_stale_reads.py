@@ -13,13 +13,13 @@ import pytest
 
 import kvorum
 from kvorum import KV
-from kvorum._shared.status import from_rpc_error, from_status
-from kvorum.admin import ClusterAdmin
+from kvorum._base.protocol.status import from_rpc_error, from_status
+from kvorum._tools.admin.cluster import ClusterAdmin
+from kvorum._tools.local_cluster import processes
+from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._tools.local_cluster.cluster_file import ProcessIdentity
+from kvorum._tools.local_cluster.processes import free_ports
 from kvorum.errors import KvorumError, NoLeader, NotLeader, TooStale
-from kvorum.local_cluster import processes
-from kvorum.local_cluster.cluster import LocalCluster
-from kvorum.local_cluster.cluster_file import ProcessIdentity
-from kvorum.local_cluster.processes import free_ports
 from kvorumpb.v1 import kv_pb2
 from kvorumpb.v1.cluster_pb2 import LEADER
 from tests.support.cluster.workload import until
@@ -207,7 +207,7 @@ class NodesBehindLinks:
         for name in self.names:
             await self.links[name].__aenter__()
             command = [
-                *(sys.executable, "-m", "kvorum.cli", "node", name, "--cluster", members),
+                *(sys.executable, "-m", "kvorum", "node", name, "--cluster", members),
                 *("--listen", self.listen[name], "--data-dir", str(self._directory / name)),
             ]
             self._running[name] = processes.start(command, self._directory / f"{name}.log")

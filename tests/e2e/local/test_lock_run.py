@@ -18,7 +18,7 @@ import pytest
 
 import kvorum
 from kvorum import SyncKV
-from kvorum._platform import guard
+from kvorum._base.platform import guard
 from kvorum.patterns.sync import Lock
 from kvorum.toolkit import GuardedProcess
 from tests.support.eventually import DEADLINE_SECONDS
@@ -178,7 +178,7 @@ kvorum.open_sync({str(data)!r}, helper=True)
 print(flush=True)
 time.sleep(600)"""
     script = f"""import sys, pathlib
-from kvorum._platform import guard
+from kvorum._base.platform import guard
 guard._PROC = pathlib.Path({"/proc" if has_proc else str(tmp_path)!r})
 guard._main(*sys.argv[1:])"""
     line = guard.command_line

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 import kvorum
+from kvorum._base.security.certificates import CertificateDirectory, Kind
+from kvorum._tools.local_cluster.cluster_file import FILE_NAME
 from kvorum.errors import Unavailable
-from kvorum.local_cluster.cluster_file import FILE_NAME
-from kvorum.security.certificates import CertificateDirectory, Kind
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 

@@ -12,8 +12,8 @@ import pytest
 import kvorum
 from deploy.local import workload
 from deploy.local.workload import Workload
+from kvorum._tools.local_cluster.cluster import LocalCluster
 from kvorum.errors import DeadlineExceeded, Unavailable
-from kvorum.local_cluster.cluster import LocalCluster
 from tests.support.cluster.workload import until
 from tests.support.eventually import eventually
 

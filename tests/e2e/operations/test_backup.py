@@ -14,10 +14,10 @@ import pytest
 
 import kvorum
 from kvorum import KV, IndexEntry, RateLimit
-from kvorum.admin import ClusterAdmin
+from kvorum._tools.admin.cluster import ClusterAdmin
+from kvorum._tools.local_cluster.cluster import LocalCluster
 from kvorum.errors import Compacted, Conflict, OutOfBounds, UniqueViolation
 from kvorum.limits import MIB
-from kvorum.local_cluster.cluster import LocalCluster
 from kvorum_node.bootstrap.recover import examine
 from kvorum_node.group.snapshots.revisions import SKIPPED_REVISIONS
 from tests.support import command_line

@@ -15,13 +15,13 @@ import pytest_asyncio
 
 import kvorum
 from kvorum import Unauthenticated
-from kvorum.access import AccessAdmin
-from kvorum.admin import ClusterAdmin, Status, Survey
+from kvorum._base.security.certificates import CertificateDirectory, Kind
+from kvorum._base.security.connection import Security
+from kvorum._base.security.tls import TLS
+from kvorum._tools.admin.access import AccessAdmin
+from kvorum._tools.admin.cluster import ClusterAdmin, Status, Survey
+from kvorum._tools.local_cluster.processes import free_ports
 from kvorum.errors import KvorumError
-from kvorum.local_cluster.processes import free_ports
-from kvorum.security.certificates import CertificateDirectory, Kind
-from kvorum.security.connection import Security
-from kvorum.security.tls import TLS
 from tests.support.cluster.workload import Workload, until
 
 # The test starts twelve nodes, one after the other.

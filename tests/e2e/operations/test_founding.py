@@ -10,13 +10,13 @@ import httpx
 import pytest
 
 import kvorum
-from kvorum.access import AccessAdmin
-from kvorum.admin import ClusterAdmin
+from kvorum._base.security.certificates import CertificateDirectory, Kind
+from kvorum._base.security.connection import Security
+from kvorum._base.security.tls import TLS
+from kvorum._tools.admin.access import AccessAdmin
+from kvorum._tools.admin.cluster import ClusterAdmin
+from kvorum._tools.local_cluster.processes import free_ports
 from kvorum.errors import Unauthenticated
-from kvorum.local_cluster.processes import free_ports
-from kvorum.security.certificates import CertificateDirectory, Kind
-from kvorum.security.connection import Security
-from kvorum.security.tls import TLS
 from kvorum_node.storage.data_directory import stored_identity
 from tests.support import command_line
 from tests.support.cluster.workload import until

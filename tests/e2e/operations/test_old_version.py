@@ -15,9 +15,9 @@ import pytest
 
 import kvorum
 from kvorum import KV, InvalidArgument
-from kvorum.admin import ClusterAdmin
-from kvorum.local_cluster.cluster import LocalCluster
-from kvorum.local_cluster.rolling_restart import wait_until_ready
+from kvorum._tools.admin.cluster import ClusterAdmin
+from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._tools.local_cluster.rolling_restart import wait_until_ready
 from kvorum.patterns import Collection, Index, RateLimiter
 from kvorum_node.bootstrap.joining import CannotJoin, first_identity
 from kvorum_node.config import NodeConfig
@@ -254,7 +254,7 @@ async def test_an_older_cluster_must_stop_for_its_upgrade(
         versions, address = Versions(cluster, admin, old_python), cluster.node("n3").address
 
         async def put(key: str) -> None:
-            arguments = ("-P", "-m", "kvorum.cli", "put", key, "1", "--target", cluster.target)
+            arguments = ("-P", "-m", "kvorum", "put", key, "1", "--target", cluster.target)
             assert await (await asyncio.create_subprocess_exec(old_python, *arguments)).wait() == 0
 
         await let_lead(cluster, "n1")

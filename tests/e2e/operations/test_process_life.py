@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 import kvorum
-from kvorum.admin import ClusterAdmin
-from kvorum.local_cluster.processes import free_ports
+from kvorum._tools.admin.cluster import ClusterAdmin
+from kvorum._tools.local_cluster.processes import free_ports
 from kvorum_node.process.server import NOT_TO_BE_RESTARTED
 from tests.support.eventually import DEADLINE_SECONDS
 from tools.support import shell
@@ -88,7 +88,7 @@ class Node:
         self, *arguments: str, before: str = "", stdin: int | None = None
     ) -> "subprocess.Popen[str]":
         """Start the node. The code `before` runs first."""
-        main = f"{before}\nfrom kvorum.cli import main\nmain()"
+        main = f"{before}\nfrom kvorum._tools.cli import main\nmain()"
         self.process = subprocess.Popen(
             [sys.executable, "-c", main, *self.arguments, *arguments],
             stdin=subprocess.DEVNULL if stdin is None else stdin,
@@ -252,7 +252,7 @@ async def test_sigterm_ends_a_command_that_is_the_first_process_of_a_container(n
     n1.start("--cluster", f"n1={n1.address}")
     await until(n1.admin, "/readyz", 200)
     watch = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "kvorum.cli", "watch", "--since", "0", "--target", n1.target),
+        *(sys.executable, "-m", "kvorum", "watch", "--since", "0", "--target", n1.target),
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
     )

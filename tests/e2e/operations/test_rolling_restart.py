@@ -10,11 +10,11 @@ from unittest import mock
 import pytest
 
 import kvorum
-from kvorum.local_cluster import rolling_restart as module
-from kvorum.local_cluster.cluster import LocalCluster
-from kvorum.local_cluster.local_node import LocalNode, NodeReport
-from kvorum.local_cluster.processes import ProcessState
-from kvorum.local_cluster.rolling_restart import NotReady, rolling_restart
+from kvorum._tools.local_cluster import rolling_restart as module
+from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._tools.local_cluster.local_node import LocalNode, NodeReport
+from kvorum._tools.local_cluster.processes import ProcessState
+from kvorum._tools.local_cluster.rolling_restart import NotReady, rolling_restart
 from kvorumpb.v1 import cluster_pb2
 from tests.support.cluster.clusters import LASTING_LEADER
 from tests.support.cluster.workload import Workload, assert_nothing_lost, running

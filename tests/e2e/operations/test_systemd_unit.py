@@ -19,8 +19,8 @@ from pathlib import Path
 import pytest
 
 import kvorum
-from kvorum.local_cluster import processes
-from kvorum.security.certificates import CertificateDirectory, Kind
+from kvorum._base.security.certificates import CertificateDirectory, Kind
+from kvorum._tools.local_cluster import processes
 from kvorum_node.commands.node import USAGE
 from kvorum_node.config import NodeConfig
 from kvorum_node.process.server import NOT_TO_BE_RESTARTED

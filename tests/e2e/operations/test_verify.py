@@ -9,11 +9,11 @@ import subprocess
 import pytest
 
 from kvorum import KV
-from kvorum.admin import ClusterAdmin
+from kvorum._tools.admin.cluster import ClusterAdmin
+from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._tools.local_cluster.local_node import LocalNode
+from kvorum._tools.local_cluster.processes import ProcessState
 from kvorum.errors import KvorumError
-from kvorum.local_cluster.cluster import LocalCluster
-from kvorum.local_cluster.local_node import LocalNode
-from kvorum.local_cluster.processes import ProcessState
 from kvorum_node.process.server import NOT_TO_BE_RESTARTED
 from kvorum_node.raft.types import GroupId
 from kvorum_node.storage.engine import Batch, Family

@@ -16,10 +16,10 @@ import httpx
 import pytest
 
 import kvorum
-from kvorum.admin import ClusterAdmin
+from kvorum._tools.admin.cluster import ClusterAdmin
+from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._tools.local_cluster.processes import free_ports
 from kvorum.limits import MIB
-from kvorum.local_cluster.cluster import LocalCluster
-from kvorum.local_cluster.processes import free_ports
 from tests.support import command_line
 from tests.support.cluster.file_systems import small_file_system
 from tests.support.cluster.workload import until
@@ -132,7 +132,7 @@ async def add_on_a_terminal(cluster: LocalCluster, node: Nameless, seen: Path) -
 
     ours, theirs = pty.openpty()
     adding = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "kvorum.cli", "member", "add", node.address, "--wait"),
+        *(sys.executable, "-m", "kvorum", "member", "add", node.address, "--wait"),
         env=os.environ | {"KVORUM_TARGET": cluster.target, "TERM": "xterm", "COLUMNS": "80"},
         stdin=subprocess.DEVNULL,
         stdout=theirs,

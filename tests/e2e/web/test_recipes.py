@@ -1,6 +1,6 @@
 """The manual's applications during an outage, its throttle, and its commands for support staff.
 
-test_web_servers.py has the outage of Flask, and tests/examples/typescript that of Express.
+test_web_servers.py has the outage of Flask, and tests/typescript that of Express.
 """
 
 from pathlib import Path

@@ -12,10 +12,10 @@ import pytest
 
 import kvorum
 from kvorum import PermissionDenied, Unauthenticated
-from kvorum.access import AccessAdmin
-from kvorum.admin import ClusterAdmin
+from kvorum._tools.admin.access import AccessAdmin
+from kvorum._tools.admin.cluster import ClusterAdmin
+from kvorum._tools.local_cluster.processes import free_ports
 from kvorum.errors import AccessChangeRefused, InvalidArgument, StorageError
-from kvorum.local_cluster.processes import free_ports
 from kvorum_node.access.audit import MAX_REJECTIONS_PER_SECOND, Audit
 from kvorum_node.access.audit_fields import request_fields
 from kvorum_node.access.authorizer import Authorizer, Caller, Credentials

@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
-from kvorum._shared.network.channels import connect
-from kvorum._shared.network.relaying import WANTS_FORWARDING, addressed_to
-from kvorum.access import AccessAdmin
+from kvorum._base.network.channels import connect
+from kvorum._base.network.relaying import WANTS_FORWARDING, addressed_to
+from kvorum._base.security.connection import Security
+from kvorum._tools.admin.access import AccessAdmin
+from kvorum._tools.local_cluster.processes import free_ports
 from kvorum.errors import PermissionDenied
-from kvorum.local_cluster.processes import free_ports
-from kvorum.security.connection import Security
 from kvorumpb.v1.cluster_pb2 import GetStatusRequest
 from kvorumpb.v1.kv_pb2 import PutRequest
 from tests.support.node.calls import error_of

@@ -2,8 +2,8 @@
 
 import pytest
 
+from kvorum._base.security.tokens import create_token
 from kvorum.errors import PermissionDenied, Unauthenticated, Unavailable
-from kvorum.security.tokens import create_token
 from kvorum_node.access.authorizer import Authorizer, Caller, Credentials
 from kvorum_node.group.newest_state import LeaderCatchUp
 from kvorum_node.requests.dispatch import Dispatcher

@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from kvorum import limits
+from kvorum._base.security.tokens import create_token
 from kvorum.errors import AccessChangeRefused, InvalidArgument, LimitExceeded
-from kvorum.security.tokens import create_token
 from kvorum_node.access.changes import change_rules
 from kvorumpb.v1.access_pb2 import AccessChange, AccessRules, Permission
 

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.access import AccessAdmin
+from kvorum._tools.admin.access import AccessAdmin
+from kvorum._tools.local_cluster.processes import free_ports
 from kvorum.errors import AccessChangeRefused
-from kvorum.local_cluster.processes import free_ports
 from tests.support.node.served import config_at, serving
 
 pytestmark = pytest.mark.slow

@@ -12,7 +12,7 @@ from google.protobuf.json_format import MessageToDict
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvorum._shared.status import from_status
+from kvorum._base.protocol.status import from_status
 from kvorum.errors import PermissionDenied
 from kvorum_node.access.calls import require_call
 from kvorum_node.access.permissions import Permissions

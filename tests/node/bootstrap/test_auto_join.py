@@ -10,7 +10,7 @@ from typing import Any, Self
 
 import pytest
 
-from kvorum.admin import Status, Survey
+from kvorum._tools.admin.cluster import Status, Survey
 from kvorum.errors import (
     DataDirectoryMismatch,
     KvorumError,

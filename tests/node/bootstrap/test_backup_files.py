@@ -13,8 +13,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvorum._shared.snapshot_file import FILES, ROWS, SnapshotFileDamaged
-from kvorum.cli.nodes import snapshot_download
+from kvorum._base.protocol.snapshot_file import FILES, ROWS, SnapshotFileDamaged
+from kvorum._tools.cli.nodes import snapshot_download
 from kvorum.errors import StorageError
 from kvorum_node.bootstrap import new_cluster
 from kvorum_node.embedded import EmbeddedNode

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import kvorum
-from kvorum.local_cluster.processes import free_ports
+from kvorum._tools.local_cluster.processes import free_ports
 from kvorum.patterns import Queue, RateLimiter
 from kvorum_node.bootstrap import clock_reset
 from kvorum_node.group.log_clock import LogClock
@@ -107,12 +107,12 @@ async def test_an_embedded_store_warns_and_its_remedy_works(
         return report in caplog.text
 
     monkeypatch.setattr(
-        "kvorum._platform.clocks.time_ns", lambda: real_ns() + hours * (HOUR + 1) * 10**9
+        "kvorum._base.platform.clocks.time_ns", lambda: real_ns() + hours * (HOUR + 1) * 10**9
     )
     async with kvorum.open(directory) as kv:
         await kv.put("ttl", 1, ttl=HOUR)
         assert "log time" not in caplog.text
-        monkeypatch.setattr("kvorum._platform.clocks.time_ns", real_ns)
+        monkeypatch.setattr("kvorum._base.platform.clocks.time_ns", real_ns)
         await until(has_warned)
     async with kvorum.open(directory):
         [_, at_opening] = [message for message in caplog.messages if report in message]

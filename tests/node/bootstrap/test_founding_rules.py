@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.admin import Status, Survey
+from kvorum._tools.admin.cluster import Status, Survey
+from kvorum._tools.local_cluster.processes import free_ports
 from kvorum.errors import NoNodeReachable
-from kvorum.local_cluster.processes import free_ports
 from kvorum_node.bootstrap import founding, new_cluster
 from kvorum_node.bootstrap.founding import Founding
 from kvorum_node.config import NodeConfig

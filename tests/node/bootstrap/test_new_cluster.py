@@ -16,8 +16,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from kvorum import limits
-from kvorum._platform.system import try_lock
-from kvorum._shared.snapshot_file import SnapshotFileDamaged
+from kvorum._base.platform.system import try_lock
+from kvorum._base.protocol.snapshot_file import SnapshotFileDamaged
 from kvorum.errors import Compacted, DataDirectoryInUse, FutureRevision, StorageError
 from kvorum_node.bootstrap import new_cluster
 from kvorum_node.bootstrap.new_cluster import Founded

@@ -12,8 +12,8 @@ import grpc
 import grpc.aio
 import pytest
 
-from kvorum._shared.network.channels import connect
-from kvorum._shared.status import from_rpc_error
+from kvorum._base.network.channels import connect
+from kvorum._base.protocol.status import from_rpc_error
 from kvorum.errors import (
     DataDirectoryLost,
     KvorumError,

@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from kvorum._shared.status import from_status
+from kvorum._base.protocol.status import from_status
 from kvorum.errors import ResultTooLarge
 from kvorum_node.requests.dispatch import Dispatcher
 from kvorumpb.v1.command_pb2 import (

@@ -11,9 +11,9 @@ import grpc.aio
 import pytest
 
 from kvorum import limits
-from kvorum._shared.snapshot_file import FILES, ROWS, format_of
-from kvorum.admin import ClusterAdmin
-from kvorum.cli.nodes import snapshot_download as client
+from kvorum._base.protocol.snapshot_file import FILES, ROWS, format_of
+from kvorum._tools.admin.cluster import ClusterAdmin
+from kvorum._tools.cli.nodes import snapshot_download as client
 from kvorum.errors import (
     DeadlineExceeded,
     KvorumError,

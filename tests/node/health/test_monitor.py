@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvorum._platform import system
+from kvorum._base.platform import system
 from kvorum_node.group.sync_thread import SyncThread
 from kvorum_node.group.sync_timer import Measurement
 from kvorum_node.health import monitor

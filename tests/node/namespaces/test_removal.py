@@ -2,9 +2,9 @@
 
 import pytest
 
-from kvorum.admin import ClusterAdmin
+from kvorum._base.security.connection import Security
+from kvorum._tools.admin.cluster import ClusterAdmin
 from kvorum.errors import MembershipChangeRefused, RemovedFromCluster
-from kvorum.security.connection import Security
 from kvorum_node.group.timing import Timing
 from kvorum_node.namespaces import removal, reports
 from kvorum_node.namespaces.placement import nodes_of

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from kvorum._shared.snapshot_file import FILES, ROWS
-from kvorum.admin import ClusterAdmin
+from kvorum._base.protocol.snapshot_file import FILES, ROWS
+from kvorum._tools.admin.cluster import ClusterAdmin
 from kvorum.errors import (
     InvalidArgument,
     KvorumError,
@@ -151,7 +151,7 @@ async def test_a_backup_keeps_its_leases(tmp_path: Path) -> None:
 async def test_a_restore_needs_files_for_all_its_partitions_on_one_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvorum._platform.system.highest_open_files_limit", lambda: 256)
+    monkeypatch.setattr("kvorum._base.platform.system.highest_open_files_limit", lambda: 256)
     async with NodeGroup(2, tmp_path, report=NEWEST) as nodes:
         parts = await saved(nodes)
         create = CreateNamespace(name="shop", partitions=6, settings={"replicas": 1})

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from kvorum.local_cluster.processes import free_ports
+from kvorum._tools.local_cluster.processes import free_ports
 from kvorum_node.bootstrap import joining
 from kvorum_node.config import NodeConfig
 from kvorum_node.node import Node
@@ -347,7 +347,9 @@ async def test_two_hundred_idle_connections_do_not_delay_probes(
 async def test_connections_above_the_limit_wait(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("kvorum._platform.system.open_files_limit", lambda: 160)  # 10 connections
+    monkeypatch.setattr(
+        "kvorum._base.platform.system.open_files_limit", lambda: 160
+    )  # 10 connections
     monkeypatch.setattr(admin_port, "CONNECTION_SECONDS", 1.0)
     address = f"127.0.0.1:{free_ports(1)[0]}"
     opened = AdminPort(address, Probes("n1"))

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.security.certificates import CertificateDirectory, Kind
-from kvorum.security.connection import Security
+from kvorum._base.security.certificates import CertificateDirectory, Kind
+from kvorum._base.security.connection import Security
 from kvorum_node.peers.security import PeerSecurity
 from tests.support.node.secured import Certificates
 

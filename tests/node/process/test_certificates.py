@@ -13,14 +13,14 @@ from typing import cast
 
 import pytest
 
-from kvorum.admin import ClusterAdmin
+from kvorum._base.security import certificates as module
+from kvorum._base.security.certificates import CertificateDirectory, Kind
+from kvorum._base.security.connection import Security
+from kvorum._base.security.handshake import NotYetValid
+from kvorum._base.security.tls import TLS
+from kvorum._tools.admin.cluster import ClusterAdmin
+from kvorum._tools.local_cluster.processes import free_ports
 from kvorum.errors import CertificateInvalid, KvorumError, NoNodeReachable
-from kvorum.local_cluster.processes import free_ports
-from kvorum.security import certificates as module
-from kvorum.security.certificates import CertificateDirectory, Kind
-from kvorum.security.connection import Security
-from kvorum.security.handshake import NotYetValid
-from kvorum.security.tls import TLS
 from kvorum_node.config import NodeConfig
 from kvorum_node.node import Node
 from kvorum_node.process import server
@@ -123,7 +123,7 @@ async def test_a_bad_file_does_not_replace_a_good_certificate(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A valid new certificate applies to the next connection, without a restart."""
-    monkeypatch.setattr("kvorum.security.files.WAIT_SECONDS", 60.0)
+    monkeypatch.setattr("kvorum._base.security.files.WAIT_SECONDS", 60.0)
     caplog.set_level(logging.INFO, "kvorum.node")
     async with secured_node(tmp_path) as node:
         path = node.certificates.directory

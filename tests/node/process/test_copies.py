@@ -9,9 +9,9 @@ from unittest.mock import patch
 import pytest
 
 import kvorum
-from kvorum.admin import ClusterAdmin
+from kvorum._tools.admin.cluster import ClusterAdmin
+from kvorum._tools.local_cluster.processes import free_ports
 from kvorum.errors import DataDirectoryMismatch, MembershipChangeRefused
-from kvorum.local_cluster.processes import free_ports
 from kvorum_node.bootstrap.addresses import set_addresses
 from kvorum_node.config import NodeConfig
 from kvorum_node.node import Node

@@ -9,10 +9,10 @@ import pytest
 from pydantic import ValidationError
 
 import kvorum
-from kvorum.access import AccessAdmin
+from kvorum._base.security.connection import Security
+from kvorum._tools.admin.access import AccessAdmin
+from kvorum._tools.local_cluster.processes import free_ports
 from kvorum.errors import AccessChangeRefused, PermissionDenied, Unauthenticated
-from kvorum.local_cluster.processes import free_ports
-from kvorum.security.connection import Security
 from kvorum_node.background import cancel_tasks
 from kvorum_node.config import NodeConfig
 from kvorum_node.process.exposure import OpenCluster

@@ -10,9 +10,9 @@ from typing import Any, cast
 import pytest
 
 import kvorum
-from kvorum.admin import ClusterAdmin
-from kvorum.local_cluster.processes import free_ports
-from kvorum.security.connection import Security
+from kvorum._base.security.connection import Security
+from kvorum._tools.admin.cluster import ClusterAdmin
+from kvorum._tools.local_cluster.processes import free_ports
 from kvorum_node.node import Node
 from kvorum_node.process.exposure import find_warnings
 from kvorum_node.process.shared_port import SharedPort

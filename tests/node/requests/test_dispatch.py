@@ -9,7 +9,7 @@ import pytest
 from google.protobuf.json_format import MessageToDict
 
 from kvorum import limits
-from kvorum._shared.status import from_status
+from kvorum._base.protocol.status import from_status
 from kvorum.errors import (
     DeadlineExceeded,
     FutureRevision,

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
+from kvorum._base.security.tokens import create_token
 from kvorum.errors import NotLeader, PermissionDenied, TooStale
-from kvorum.security.tokens import create_token
 from kvorum_node.access.authorizer import Authorizer, Caller, Credentials
 from kvorum_node.group import newest_state
 from kvorum_node.raft.messages import ReadIndexReply, ReadIndexRequest

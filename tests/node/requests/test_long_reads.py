@@ -6,7 +6,7 @@ from collections.abc import Iterable
 import pytest
 
 from kvorum import limits
-from kvorum._shared.status import from_status
+from kvorum._base.protocol.status import from_status
 from kvorum.errors import (
     DeadlineExceeded,
     Overloaded,

@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from kvorum._shared.status import from_status
+from kvorum._base.protocol.status import from_status
 from kvorum.errors import QuotaExceeded, StorageError
 from kvorum.limits import KIB, MIB
 from kvorum_node.raft.types import NodeId

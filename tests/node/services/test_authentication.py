@@ -14,9 +14,9 @@ from google.protobuf.descriptor import MethodDescriptor
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
 
-from kvorum._shared.network.channels import connect
-from kvorum._shared.status import from_rpc_error
-from kvorum.security.connection import Security
+from kvorum._base.network.channels import connect
+from kvorum._base.protocol.status import from_rpc_error
+from kvorum._base.security.connection import Security
 from kvorum_node.services.authentication import METHODS, Throttle
 from kvorumpb.v1 import access_pb2, cluster_pb2, kv_pb2, raft_pb2, watch_pb2
 from tests.support.node.secured import CALLERS, SecuredNode, secured_node

@@ -12,10 +12,10 @@ import grpc.aio
 import pytest
 from grpc.aio._call import StreamStreamCall, StreamUnaryCall
 
-from kvorum._shared.network.channels import connect
-from kvorum._shared.network.cluster_view import Route
-from kvorum._shared.network.session_stream import SessionStream
-from kvorum.admin import ClusterAdmin
+from kvorum._base.network.channels import connect
+from kvorum._base.network.cluster_view import Route
+from kvorum._base.network.session_stream import SessionStream
+from kvorum._tools.admin.cluster import ClusterAdmin
 from kvorum.errors import OutcomeUnknown
 from kvorum_node.group.snapshots import transfer
 from kvorumpb.v1.namespace_pb2 import CreateNamespace

@@ -2,9 +2,9 @@
 
 import pytest
 
-from kvorum.admin import ClusterAdmin
+from kvorum._base.security.connection import Security
+from kvorum._tools.admin.cluster import ClusterAdmin
 from kvorum.errors import CrossPartition, MembershipChangeRefused, NamespaceNotFound, NotLeader
-from kvorum.security.connection import Security
 from kvorumpb.v1 import cluster_pb2
 from kvorumpb.v1.kv_pb2 import Call, PutRequest
 from kvorumpb.v1.namespace_pb2 import ChangeNamespacesRequest

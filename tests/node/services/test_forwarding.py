@@ -15,11 +15,11 @@ import pytest_asyncio
 from google.protobuf.message import Message
 
 from kvorum import limits
-from kvorum._shared.batching import FEW_CALLS
-from kvorum._shared.network.relaying import WANTS_FORWARDING, addressed_to
-from kvorum._shared.status import to_status
+from kvorum._base.network.relaying import WANTS_FORWARDING, addressed_to
+from kvorum._base.protocol.batching import FEW_CALLS
+from kvorum._base.protocol.status import to_status
+from kvorum._tools.local_cluster.processes import free_ports
 from kvorum.errors import KvorumError, LimitExceeded, NotLeader, ResultForgotten
-from kvorum.local_cluster.processes import free_ports
 from kvorum_node.config import NodeConfig
 from kvorum_node.process.server import serve
 from kvorum_node.services import forwarder

@@ -14,8 +14,8 @@ from typing import Any
 
 import pytest
 
-from kvorum._shared.network import channels
-from kvorum.local_cluster.processes import free_ports
+from kvorum._base.network import channels
+from kvorum._tools.local_cluster.processes import free_ports
 from kvorum_node.config import NodeConfig
 from kvorum_node.process import ports, server
 from tests.support.eventually import eventually

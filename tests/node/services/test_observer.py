@@ -9,8 +9,8 @@ import grpc.aio
 import pytest
 import pytest_asyncio
 
-from kvorum._shared.network.channels import connect
-from kvorum.local_cluster.processes import free_ports
+from kvorum._base.network.channels import connect
+from kvorum._tools.local_cluster.processes import free_ports
 from kvorum_node.services.observer import Observer
 from kvorum_node.stats import Rpc, Stats
 from tests.support.eventually import eventually

@@ -6,7 +6,7 @@ from itertools import product
 import pytest
 
 from kvorum import errors
-from kvorum._shared.status import from_status, to_status
+from kvorum._base.protocol.status import from_status, to_status
 from kvorum_node.services.repeats import combine
 from kvorumpb.v1.kv_pb2 import Reply
 

@@ -10,8 +10,8 @@ from unittest.mock import Mock
 import pytest
 import pytest_asyncio
 
-from kvorum._shared.namespaces import partition_of
-from kvorum._shared.status import from_status
+from kvorum._base.protocol.namespaces import partition_of
+from kvorum._base.protocol.status import from_status
 from kvorum.errors import (
     CrossPartition,
     InvalidCursor,

@@ -10,13 +10,13 @@ from types import SimpleNamespace
 import pytest
 
 import kvorum
-from kvorum._shared.network.endpoint import Endpoint
-from kvorum._shared.network.relaying import WANTS_FORWARDING, addressed_to
-from kvorum.access import AccessAdmin
-from kvorum.admin import ClusterAdmin
+from kvorum._base.network.endpoint import Endpoint
+from kvorum._base.network.relaying import WANTS_FORWARDING, addressed_to
+from kvorum._tools.admin.access import AccessAdmin
+from kvorum._tools.admin.cluster import ClusterAdmin
+from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._tools.monitoring.busiest import find_busiest
 from kvorum.errors import Overloaded, PermissionDenied
-from kvorum.local_cluster.processes import free_ports
-from kvorum.monitoring.busiest import find_busiest
 from kvorum_node.requests.spreading import Client, Spreader
 from kvorum_node.services import sampling
 from kvorumpb.v1.cluster_pb2 import SampleCallsResponse

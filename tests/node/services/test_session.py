@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvorum import limits
-from kvorum._shared.status import from_status
+from kvorum._base.protocol.status import from_status
 from kvorum.errors import (
     InvalidArgument,
     KvorumError,

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum._platform import system
+from kvorum._base.platform import system
 from kvorum.errors import DataDirectoryInUse, DataDirectoryMismatch, StateCorrupt, StorageError
 from kvorum_node.raft.types import NodeId
 from kvorum_node.storage import data_directory

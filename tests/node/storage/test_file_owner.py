@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 import kvorum
-from kvorum._platform.system import is_root
+from kvorum._base.platform.system import is_root
 from tests.support.polling import wait_for
 
 

@@ -12,7 +12,7 @@ from unittest.mock import Mock, patch
 import psutil
 import pytest
 
-from kvorum._shared.declined import DECLINED
+from kvorum._base.protocol.declined import DECLINED
 from kvorum.errors import DataDirectoryInUse, StorageError
 from kvorum.limits import KIB, MIB
 from kvorum_node.storage.data_directory import Storage

@@ -13,7 +13,7 @@ import sys
 import threading
 from pathlib import Path
 
-from kvorum._platform.system import SIGKILL
+from kvorum._base.platform.system import SIGKILL
 from kvorum.errors import StorageError
 from kvorum_node.raft.types import Entry, EntryKind, GroupId, HardState, Index, NodeId, Term
 from kvorum_node.storage.engine import Batch, Family

@@ -20,9 +20,9 @@ from kvorum import (
     SyncKV,
     Unavailable,
 )
-from kvorum._toolkit.fallback import StoreIsAway, guarded
-from kvorum._toolkit.outage import Outage
 from kvorum.patterns import Cache, sync
+from kvorum.toolkit._fallback import StoreIsAway, guarded
+from kvorum.toolkit._outage import Outage
 from kvorumpb.v1.kv_pb2 import Call, Reply
 from tests.support.client.caches import Source, eventually_true, keys_of
 from tests.support.client.outages import unreachable_target

@@ -11,7 +11,7 @@ import pytest
 
 import kvorum
 from kvorum import KV, Closed, DeadlineExceeded, DecodeError, InvalidArgument, SyncKV, limits
-from kvorum._threads.loop_thread import LoopThread
+from kvorum._base.threads.loop_thread import LoopThread
 from kvorum.patterns import Cache, NearCache, sync
 from kvorum.patterns.near_cache import near_cache, updater
 from kvorumpb.v1.kv_pb2 import Call, Reply

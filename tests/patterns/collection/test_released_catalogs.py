@@ -12,7 +12,7 @@ from pydantic import BaseModel, model_validator
 
 import kvorum
 from kvorum import KV, IndexIncomplete, IndexRequired, UniqueViolation
-from kvorum.local_cluster.processes import free_ports
+from kvorum._tools.local_cluster.processes import free_ports
 from kvorum.patterns import Collection, Index, Paginator
 from tests.support.node.served import config_at, serving
 from tests.support.releases import PREVIOUS

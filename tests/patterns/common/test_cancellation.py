@@ -15,8 +15,8 @@ import pytest
 
 import kvorum
 from kvorum import LockTimeout, Transaction, toolkit
-from kvorum.admin import ClusterAdmin
-from kvorum.local_cluster.cluster import LocalCluster
+from kvorum._tools.admin.cluster import ClusterAdmin
+from kvorum._tools.local_cluster.cluster import LocalCluster
 from kvorum.patterns import (
     Cache,
     Collection,
@@ -365,7 +365,7 @@ async def test_a_job_that_is_done_is_finished_although_its_commit_has_to_wait(me
 
 
 async def test_a_namespace_waits_only_for_its_own_releases(memory, monkeypatch):
-    monkeypatch.setattr("kvorum._threads.clean_up._WAIT_SECONDS", TTL)
+    monkeypatch.setattr("kvorum._base.threads.clean_up._WAIT_SECONDS", TTL)
     one, other, answered = memory.namespace("default"), memory.namespace("default"), asyncio.Event()
     own = asyncio.create_task(toolkit.clean_up(one, asyncio.sleep(BRIEFLY)))
     foreign = asyncio.create_task(toolkit.clean_up(other, answered.wait()))

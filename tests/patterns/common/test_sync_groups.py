@@ -14,7 +14,8 @@ import kvorum
 from kvorum import Closed, DecodeError, IndexEntry, LimitExceeded, SyncKV, toolkit
 from kvorum.limits import KIB
 from kvorum.patterns import sync as patterns
-from kvorum.toolkit import CallingThread, batches
+from kvorum.toolkit import CallingThread
+from kvorum.toolkit import _batches as batches
 
 ITEMS = 500
 FEW = 20

@@ -17,7 +17,7 @@ import pytest
 
 import kvorum
 from kvorum import SyncKV
-from kvorum.local_cluster.cluster import LocalCluster
+from kvorum._tools.local_cluster.cluster import LocalCluster
 from kvorum.patterns.sync import Election, Lock
 from tests.support.eventually import DEADLINE_SECONDS
 
@@ -27,7 +27,7 @@ BEGINNING = """
 import asyncio, faulthandler, hashlib, os, signal, sys, threading, time
 import kvorum
 from kvorum import patterns
-from kvorum._threads import exit_hooks
+from kvorum._base.threads import exit_hooks
 from kvorum.patterns.sync import Election, Lock
 
 exit_hooks._WAIT_SECONDS *= 5

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from kvorum import KV, SyncKV
-from kvorum._shared import batching
+from kvorum._base.protocol import batching
 from kvorum._transport.embedded.node_thread import ThreadedGroup
 from kvorum.toolkit import unwrap
 from kvorum_node.requests.dispatch import Dispatcher

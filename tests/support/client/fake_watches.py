@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 import grpc
 import grpc.aio
 
-from kvorum._shared.status import to_status
+from kvorum._base.protocol.status import to_status
 from kvorum.errors import KvorumError
 from kvorumpb.v1.command_pb2 import Record
 from kvorumpb.v1.watch_pb2 import (

@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import grpc.aio
 
 import kvorum
-from kvorum._shared.status import from_rpc_error
+from kvorum._base.protocol.status import from_rpc_error
 from kvorum.patterns import Cache, Counter, RateLimiter, SessionStore
 from kvorumpb.v1.kv_pb2 import TxnRequest
 from tests.support.client.backends import advise, follower_in_use

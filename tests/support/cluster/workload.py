@@ -8,10 +8,10 @@ from contextlib import suppress
 from typing import Self
 
 from kvorum import KV
-from kvorum.admin import ClusterAdmin
+from kvorum._tools.admin.cluster import ClusterAdmin
+from kvorum._tools.local_cluster.cluster import LocalCluster, LocalNode
+from kvorum._tools.local_cluster.processes import ProcessState
 from kvorum.errors import KvorumError
-from kvorum.local_cluster.cluster import LocalCluster, LocalNode
-from kvorum.local_cluster.processes import ProcessState
 from kvorumpb.v1 import cluster_pb2
 from tests.support.eventually import DEADLINE_SECONDS
 from tools.support.ledger import Ledger

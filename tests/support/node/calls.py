@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from functools import partial
 
-from kvorum._shared.status import from_status
+from kvorum._base.protocol.status import from_status
 from kvorum.errors import KvorumError
 from kvorum_node.access.authorizer import Caller
 from kvorum_node.pacing import Pacer

@@ -11,8 +11,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from kvorum.security.certificates import Kind
-from kvorum.security.tls import TLS
+from kvorum._base.security.certificates import Kind
+from kvorum._base.security.tls import TLS
 
 KEYS: dict[str, Callable[[], Any]] = {
     "RSA": lambda: rsa.generate_private_key(65537, 2048),

@@ -7,12 +7,12 @@ from pathlib import Path
 from typing import Any
 
 import kvorum
-from kvorum.access import AccessAdmin
-from kvorum.local_cluster.processes import free_ports
+from kvorum._base.security.certificates import CertificateDirectory, Kind
+from kvorum._base.security.connection import Security
+from kvorum._base.security.tls import TLS
+from kvorum._tools.admin.access import AccessAdmin
+from kvorum._tools.local_cluster.processes import free_ports
 from kvorum.opening import Opening
-from kvorum.security.certificates import CertificateDirectory, Kind
-from kvorum.security.connection import Security
-from kvorum.security.tls import TLS
 from kvorum_node.config import NodeConfig
 from tests.support.node.served import config_at, serving
 

@@ -9,7 +9,7 @@ from typing import Any
 import grpc.aio
 import pytest
 
-from kvorum.security.connection import Security
+from kvorum._base.security.connection import Security
 from kvorum_node.config import NodeConfig
 from kvorum_node.process.server import serve
 from kvorumpb.v1 import kv_pb2

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from hashlib import blake2b
 from zlib import crc32
 
-from kvorum._shared.snapshot_file import SnapshotFile, SnapshotWriter
+from kvorum._base.protocol.snapshot_file import SnapshotFile, SnapshotWriter
 from kvorum_node.machine import Machine
 from kvorumpb.v1.cluster_pb2 import BackupHeader, BackupTrailer
 from tests.support.node.snapshots import hash_of, snapshot_of

@@ -7,7 +7,7 @@ import grpc.aio
 import pytest
 from google.protobuf.message import Message
 
-from kvorum._shared.status import from_rpc_error
+from kvorum._base.protocol.status import from_rpc_error
 from kvorum.errors import KvorumError
 from kvorum_node.node import Node
 from kvorum_node.raft.types import GroupId

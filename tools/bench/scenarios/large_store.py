@@ -21,10 +21,10 @@ import typer
 
 import kvorum
 from kvorum import KV
-from kvorum.admin import ClusterAdmin
-from kvorum.cli.nodes.snapshot_download import save
+from kvorum._tools.admin.cluster import ClusterAdmin
+from kvorum._tools.cli.nodes.snapshot_download import save
+from kvorum._tools.local_cluster.cluster import LocalCluster
 from kvorum.limits import MIB
-from kvorum.local_cluster.cluster import LocalCluster
 from kvorum.patterns import batch_put
 from tools.bench import cgroups, options, stores
 from tools.bench.figures import Row, measure

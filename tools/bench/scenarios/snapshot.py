@@ -17,8 +17,8 @@ import typer
 
 import kvorum
 from kvorum import KV
+from kvorum._tools.local_cluster.cluster import LocalCluster
 from kvorum.limits import MIB
-from kvorum.local_cluster.cluster import LocalCluster
 from kvorum.patterns import batch_put
 from tools.bench import options, stores
 from tools.bench.figures import Row, percentile

@@ -21,8 +21,8 @@ from typer import Option
 
 import kvorum
 from kvorum import patterns
+from kvorum._tools.local_cluster.cluster import LocalCluster, LocalNode
 from kvorum.limits import MIB
-from kvorum.local_cluster.cluster import LocalCluster, LocalNode
 from tools.bench import stores
 from tools.bench.figures import Row
 

@@ -1,8 +1,8 @@
 """Simulated clients: they call nodes over the network, retry or give up, and report to the oracle.
 
 Each client sends a few calls at a time, and continues when all of them have ended. It interprets
-errors like the client library does (kvorum._shared.status): either the call was refused, and a
-retry is safe, or its outcome is unknown. If no answer arrives in time, the outcome of a write is
+errors like the client library does (kvorum._base.protocol.status): either the call was refused, and
+a retry is safe, or its outcome is unknown. If no answer arrives in time, the outcome of a write is
 unknown.
 
 Most writes have an origin, which contains the client ID and a number. The client retries such a
@@ -18,7 +18,7 @@ from functools import partial
 from random import Random
 from typing import Final
 
-from kvorum._shared.status import from_status
+from kvorum._base.protocol.status import from_status
 from kvorum.errors import (
     ClientForgotten,
     Compacted,

@@ -16,7 +16,7 @@ from typing import Final
 
 from google.rpc.status_pb2 import Status
 
-from kvorum._shared.status import from_status, to_status
+from kvorum._base.protocol.status import from_status, to_status
 from kvorum.errors import Compacted, FutureRevision, KvorumError
 from kvorum_node.raft.types import GroupId, NodeId, node_name
 from kvorumpb.v1.command_pb2 import KeyRange, Record

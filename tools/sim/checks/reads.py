@@ -21,8 +21,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from kvorum._shared import namespaces
-from kvorum._shared.operations import is_read_only
+from kvorum._base.protocol import namespaces
+from kvorum._base.protocol.operations import is_read_only
 from kvorum_node.group.group import Group
 from kvorum_node.raft.messages import Message, ReadIndexReply, ReadIndexRequest
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, node_of

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from kvorum._shared.outbox import OutgoingCall
+from kvorum._base.protocol.outbox import OutgoingCall
 from kvorum._transport import pending
 from kvorum._transport.cluster.transitions import State
 from kvorum._transport.cluster.write_queue import WriteQueue

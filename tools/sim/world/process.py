@@ -18,7 +18,7 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 from unittest import mock
 
-from kvorum._shared.network.channels import Channels
+from kvorum._base.network.channels import Channels
 from kvorum.errors import StorageError
 from kvorum_node.group.feature_level import Report
 from kvorum_node.group.group import Group

@@ -26,12 +26,12 @@ from unittest import mock
 import grpc
 from grpc.aio import EOF, AioRpcError, Metadata
 
-from kvorum._shared import backoff
-from kvorum._shared.network import channels, cluster_view, endpoint
-from kvorum._shared.network.relaying import MEMBER
+from kvorum._base.network import channels, cluster_view, endpoint
+from kvorum._base.network.relaying import MEMBER
+from kvorum._base.protocol import backoff
+from kvorum._base.security import diagnosis
 from kvorum._transport import pending
 from kvorum._transport.cluster import advice, backend, patience
-from kvorum.security import diagnosis
 from kvorum_node.raft.types import NodeId
 from kvorumpb.v1.kv_pb2 import SessionResponse
 from tools.sim.world.network import Link

@@ -8,10 +8,10 @@ from types import EllipsisType
 from typing import Any, Literal, TypeVar, Unpack, overload
 
 from kvorum import limits
+from kvorum._base.protocol.declined import DECLINED
 from kvorum._blocking.wrapper import Blocking, entries
 from kvorum._calls.arguments import Consistency, GetOptions, ListOptions, ScanOptions, WatchOptions
 from kvorum._calls.reading import Reader, read_pages
-from kvorum._shared.declined import DECLINED
 from kvorum.codecs import Codec, Key, Typed, ValueType
 from kvorum.entry import Entry, Page
 from kvorum.model import Touches

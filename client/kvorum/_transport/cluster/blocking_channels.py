@@ -1,12 +1,12 @@
-"""Opens the gRPC streams that the calling thread drives itself (_platform/grpc_stream.py)."""
+"""Opens the gRPC streams that the calling thread drives itself (_base/platform/grpc_stream.py)."""
 
 import math
 from collections.abc import Sequence
 
-from kvorum._platform.grpc_stream import BlockingChannel, BlockingStream, Unsupported
-from kvorum._shared.network.channels import connect_blocking
-from kvorum._shared.switches import BLOCKING_SESSIONS_VARIABLE, read_switch
-from kvorum.security.connection import Security
+from kvorum._base.network.channels import connect_blocking
+from kvorum._base.platform.grpc_stream import BlockingChannel, BlockingStream, Unsupported
+from kvorum._base.protocol.switches import BLOCKING_SESSIONS_VARIABLE, read_switch
+from kvorum._base.security.connection import Security
 
 __all__ = ["BlockingChannel", "BlockingChannels", "BlockingStream", "Unsupported"]
 

@@ -26,15 +26,15 @@ from contextlib import suppress
 from typing import Any, Final
 
 from kvorum import limits
-from kvorum._platform.clocks import monotonic
-from kvorum._platform.primitives import caller_may_block
-from kvorum._shared.declined import DECLINED, Declined
-from kvorum._shared.framing import ReplyAssembly, element_header
-from kvorum._shared.namespaces import DEFAULT_GROUP
-from kvorum._shared.network.cluster_identity import are_replaced
-from kvorum._shared.network.session_stream import METHOD
-from kvorum._shared.outbox import timeout_ms
-from kvorum._shared.status import from_status
+from kvorum._base.network.cluster_identity import are_replaced
+from kvorum._base.network.session_stream import METHOD
+from kvorum._base.platform.clocks import monotonic
+from kvorum._base.platform.primitives import caller_may_block
+from kvorum._base.protocol.declined import DECLINED, Declined
+from kvorum._base.protocol.framing import ReplyAssembly, element_header
+from kvorum._base.protocol.namespaces import DEFAULT_GROUP
+from kvorum._base.protocol.outbox import timeout_ms
+from kvorum._base.protocol.status import from_status
 from kvorum._transport.cluster import transitions
 from kvorum._transport.cluster.advice import Advice
 from kvorum._transport.cluster.blocking_channels import BlockingStream, Unsupported

@@ -9,12 +9,12 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Final, Generic, Protocol, TypeVar
 
-from kvorum._shared.network.channels import Channels, Dial
-from kvorum._shared.network.cluster_identity import ClusterIdentity
-from kvorum._shared.network.cluster_view import ClusterView
+from kvorum._base.network.channels import Channels, Dial
+from kvorum._base.network.cluster_identity import ClusterIdentity
+from kvorum._base.network.cluster_view import ClusterView
+from kvorum._base.security.connection import Security
 from kvorum._transport.cluster.blocking_channels import BlockingChannels
 from kvorum._transport.cluster.patience import Patience
-from kvorum.security.connection import Security
 
 
 class SharedChannels(Channels):

@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from kvorum._platform.clocks import monotonic
+from kvorum._base.platform.clocks import monotonic
 from kvorum._transport.cluster.known_node import Session
 
 MIN_PATIENCE_SECONDS: Final = 0.5

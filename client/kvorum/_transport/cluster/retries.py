@@ -1,12 +1,12 @@
 """Limits how often a store retries the calls of a group.
 
-Each call waits longer before each attempt (_shared/backoff.py), but a thousand calls could still
-overload a cluster that has problems. All calls to a group therefore share a budget: a retry takes a
-token, an answer returns one, and RETRIES_PER_SECOND tokens are added over time. While a cluster
-refuses everything, the store sends MAX_TOKENS retries and then only a few per second, however many
-calls wait. While it answers some calls, the store sends one retry for each answer. After the
-cluster has recovered, each answered retry pays for the next one, so the waiting calls are sent as
-fast as the cluster answers them.
+Each call waits longer before each attempt (_base/protocol/backoff.py), but a thousand calls could
+still overload a cluster that has problems. All calls to a group therefore share a budget: a retry
+takes a token, an answer returns one, and RETRIES_PER_SECOND tokens are added over time. While a
+cluster refuses everything, the store sends MAX_TOKENS retries and then only a few per second,
+however many calls wait. While it answers some calls, the store sends one retry for each answer.
+After the cluster has recovered, each answered retry pays for the next one, so the waiting calls are
+sent as fast as the cluster answers them.
 
 No call fails because of the budget: calls wait for a token until their deadlines. First attempts
 need no token, because only the program decides how many there are. Writes keep their order, so they
@@ -21,7 +21,7 @@ from typing import Final
 
 import grpc.aio
 
-from kvorum._shared.status import describe, from_rpc_error
+from kvorum._base.protocol.status import describe, from_rpc_error
 from kvorum._transport.pending import PendingCall
 from kvorum.errors import NamespaceNotFound, PermissionDenied
 

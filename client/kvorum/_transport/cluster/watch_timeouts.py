@@ -5,8 +5,8 @@ import math
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from kvorum._platform.clocks import monotonic
-from kvorum._shared.network.cluster_view import ClusterView
+from kvorum._base.network.cluster_view import ClusterView
+from kvorum._base.platform.clocks import monotonic
 from kvorum._transport.cluster.patience import SilenceTimer
 
 T = TypeVar("T")

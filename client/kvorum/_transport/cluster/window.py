@@ -18,7 +18,7 @@ from itertools import count
 from typing import Final
 
 from kvorum import limits
-from kvorum._platform.primitives import new_lock
+from kvorum._base.platform.primitives import new_lock
 
 
 class Window:

@@ -23,8 +23,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, cast
 
-from kvorum._shared.operations import is_renewal
-from kvorum._shared.status import from_status
+from kvorum._base.protocol.operations import is_renewal
+from kvorum._base.protocol.status import from_status
 from kvorum._transport.cluster.known_node import Session
 from kvorum._transport.cluster.leader_search import LeaderSearch
 from kvorum._transport.cluster.retries import Retries

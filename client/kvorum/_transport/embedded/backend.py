@@ -20,12 +20,12 @@ from time import sleep
 from typing import TYPE_CHECKING, Final, cast
 
 from kvorum import limits
-from kvorum._platform.clocks import perf_counter
-from kvorum._platform.forks import has_own_thread
-from kvorum._platform.primitives import caller_may_block
-from kvorum._shared.declined import DECLINED, Declined
-from kvorum._shared.status import from_status
-from kvorum._threads.caller import runs_for_thread
+from kvorum._base.platform.clocks import perf_counter
+from kvorum._base.platform.forks import has_own_thread
+from kvorum._base.platform.primitives import caller_may_block
+from kvorum._base.protocol.declined import DECLINED, Declined
+from kvorum._base.protocol.status import from_status
+from kvorum._base.threads.caller import runs_for_thread
 from kvorum._transport.backend import Backend, RootBackend, Wait
 from kvorum._transport.cluster.transitions import Event
 from kvorum._transport.embedded.feed import EmbeddedFeed

@@ -19,8 +19,8 @@ from contextlib import suppress
 from threading import TIMEOUT_MAX
 from typing import Final
 
-from kvorum._platform.primitives import Empty, SimpleQueue
-from kvorum._shared.declined import DECLINED, Declined
+from kvorum._base.platform.primitives import Empty, SimpleQueue
+from kvorum._base.protocol.declined import DECLINED, Declined
 from kvorum._transport.backend import Backend
 from kvorum._transport.pending import RESOLUTION_SECONDS, is_write
 from kvorum.errors import Closed, DeadlineExceeded, KvorumError

@@ -20,12 +20,12 @@ from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary
 
 from kvorum import limits
-from kvorum._platform import forks
-from kvorum._platform.primitives import running_loop
-from kvorum._shared.declined import DECLINED, Declined
-from kvorum._shared.status import to_status
-from kvorum._threads.loop_thread import LoopThread
-from kvorum._threads.opening import open_in
+from kvorum._base.platform import forks
+from kvorum._base.platform.primitives import running_loop
+from kvorum._base.protocol.declined import DECLINED, Declined
+from kvorum._base.protocol.status import to_status
+from kvorum._base.threads.loop_thread import LoopThread
+from kvorum._base.threads.opening import open_in
 from kvorum._transport.embedded.feed import WatchStream
 from kvorum._transport.pending import exceeds, is_write
 from kvorum.errors import InvalidArgument, KvorumError, OutcomeUnknown, StorageError

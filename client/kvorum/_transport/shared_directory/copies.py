@@ -2,8 +2,9 @@
 
 These reads are linearizable. A copy is used only while all of this holds:
 
-- The version of its key (_shared/change_table.py) is the one from *before* its read was sent. The
-  owner announces a change and applies it without a pause, so a later read sees the change.
+- The version of its key (_base/protocol/change_table.py) is the one from *before* its read was
+  sent. The owner announces a change and applies it without a pause, so a later read sees the
+  change.
 - The owner that created the table still serves this guest. A later owner does not update this
   table.
 - Its TTL is not over, counted from the moment at which its read was sent.
@@ -24,9 +25,9 @@ from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from kvorum import limits
-from kvorum._platform.system import HAS_ORDERED_MEMORY, steady_ns
-from kvorum._shared.change_table import MAX_GROUP, ChangeTable
-from kvorum._shared.declined import DECLINED, Declined
+from kvorum._base.platform.system import HAS_ORDERED_MEMORY, steady_ns
+from kvorum._base.protocol.change_table import MAX_GROUP, ChangeTable
+from kvorum._base.protocol.declined import DECLINED, Declined
 from kvorumpb.v1.command_pb2 import Record
 from kvorumpb.v1.kv_pb2 import LINEARIZABLE, STALE, Call, Reply
 

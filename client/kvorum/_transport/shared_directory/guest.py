@@ -19,9 +19,9 @@ from dataclasses import dataclass, field
 from itertools import count
 from typing import TYPE_CHECKING, Final, cast
 
-from kvorum._platform.primitives import caller_may_block
-from kvorum._shared.declined import DECLINED, Declined
-from kvorum._shared.namespaces import DEFAULT_GROUP
+from kvorum._base.platform.primitives import caller_may_block
+from kvorum._base.protocol.declined import DECLINED, Declined
+from kvorum._base.protocol.namespaces import DEFAULT_GROUP
 from kvorum._transport.backend import Backend, Feed, Wait
 from kvorum._transport.cluster.backend import ClusterBackend
 from kvorum._transport.cluster.connections import Connections

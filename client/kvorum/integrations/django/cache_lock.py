@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from types import SimpleNamespace, TracebackType
 from typing import Final, Self
 
-from kvorum._toolkit import monotonic
 from kvorum.durations import to_milliseconds
 from kvorum.errors import InvalidArgument, LockLost, LockTimeout
 from kvorum.integrations.circuit_breaker import FAILOVER_SECONDS, guard_sync
@@ -16,6 +15,7 @@ from kvorum.kv import KV
 from kvorum.patterns.sync import Held, Lock
 from kvorum.sync import SyncKV
 from kvorum.toolkit import sleep_while_open, unwrap
+from kvorum.toolkit._inner import monotonic
 
 _TTL_SECONDS: Final = 30.0
 """A lock whose holder was killed is free after this time, or after a shorter `timeout`."""

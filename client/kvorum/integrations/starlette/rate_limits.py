@@ -25,7 +25,6 @@ from starlette.requests import HTTPConnection
 from starlette.responses import JSONResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from kvorum._toolkit.outage import QUOTA_WARNING_SECONDS
 from kvorum.codecs import encode_key
 from kvorum.errors import InvalidArgument, KvorumError, QuotaExceeded
 from kvorum.integrations import STORE_IS_AWAY
@@ -41,6 +40,7 @@ from kvorum.integrations.starlette.responses import (
 from kvorum.patterns import RateDecision, RateDecisions, RateLimiter
 from kvorum.patterns.shared.arguments import Id
 from kvorum.toolkit import check_timeout, key_of_rate_limit
+from kvorum.toolkit._outage import QUOTA_WARNING_SECONDS
 
 log = logging.getLogger(__name__)
 

@@ -6,7 +6,6 @@ from functools import partial, wraps
 from typing import Any, Final, Generic, Literal, ParamSpec, Self, TypeVar, overload
 
 from kvorum import keys
-from kvorum._toolkit.fallback import guarded
 from kvorum.codecs import Codec, Typed, ValueType, codec_of
 from kvorum.durations import Duration, to_milliseconds, to_seconds
 from kvorum.errors import InvalidArgument, LimitExceeded
@@ -44,6 +43,7 @@ from kvorum.toolkit import (
     enter_event_loop,
     has_hash_tag,
 )
+from kvorum.toolkit._fallback import guarded
 
 T = TypeVar("T")
 R = TypeVar("R")

@@ -20,7 +20,6 @@ from itertools import count
 from math import inf
 from typing import Any, Final, Literal, TypeAlias
 
-from kvorum._toolkit.fallback import StoreIsAway
 from kvorum.errors import Conflict, InvalidArgument
 from kvorum.patterns.cache.reader import Lookup, Reader
 from kvorum.patterns.cache.records import Encoded, Plan, Records, Tag
@@ -29,6 +28,7 @@ from kvorum.patterns.cache.writer import Writer
 from kvorum.patterns.shared.releasing import NO_ANSWER
 from kvorum.patterns.shared.single_flight import Flight, Flights, Work, enclosing_flights
 from kvorum.toolkit import DECLINED, enter_event_loop
+from kvorum.toolkit._fallback import StoreIsAway
 
 _logger: Final = logging.getLogger("kvorum.patterns")
 

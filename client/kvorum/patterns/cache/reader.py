@@ -9,7 +9,6 @@ from datetime import datetime
 from typing import Any, Final
 
 from kvorum import limits
-from kvorum._toolkit import local_reads
 from kvorum.codecs import Codec
 from kvorum.entry import Entry, instant
 from kvorum.model import AtomicResult
@@ -29,6 +28,7 @@ from kvorum.patterns.cache.records import (
 from kvorum.patterns.cache.result_types import decode_result
 from kvorum.patterns.near_cache import NearCache
 from kvorum.toolkit import DECLINED, Deadline, StrongConsistency, enter_event_loop
+from kvorum.toolkit import _local_reads as local_reads
 
 _logger: Final = logging.getLogger("kvorum.patterns")
 

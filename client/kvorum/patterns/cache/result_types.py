@@ -25,7 +25,6 @@ from types import SimpleNamespace
 from typing import Any, Final, get_args, get_origin, get_type_hints
 from uuid import UUID
 
-from kvorum._toolkit import differences, field_names, types_at
 from kvorum.codecs import (
     JSON,
     Codec,
@@ -44,6 +43,7 @@ from kvorum.patterns.cache.unset_fields import apply_unset, levels, note_unset
 from kvorum.patterns.shared.mistakes import warn_once
 from kvorum.patterns.shared.read_only import PLAIN_TYPES
 from kvorum.toolkit import DECLINED
+from kvorum.toolkit._inner import differences, field_names, types_at
 
 _logger: Final = logging.getLogger("kvorum.patterns")
 

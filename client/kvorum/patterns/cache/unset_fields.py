@@ -14,7 +14,7 @@ from itertools import chain, islice
 from operator import attrgetter
 from typing import Any
 
-from kvorum._toolkit import field_names
+from kvorum.toolkit._inner import field_names
 
 
 def note_unset(value: object) -> dict[str, Any]:

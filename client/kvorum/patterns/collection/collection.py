@@ -15,10 +15,6 @@ from functools import partial
 from types import EllipsisType
 from typing import Any, Final, Generic, Literal, TypeVar, overload
 
-from kvorum._toolkit import paging, too_long, with_precondition
-from kvorum._toolkit.guarded_puts import Indexed, needed_by_commit, put_guarded, refuse_plain_puts
-from kvorum._toolkit.rows import scan_rows
-from kvorum._toolkit.transactions import refuse_in_transaction
 from kvorum.atomic import Atomic
 from kvorum.codecs import JSON, Typed, codec_of, decode_value, encode_value
 from kvorum.durations import Duration
@@ -55,6 +51,10 @@ from kvorum.toolkit import (
     prepared,
     take_turn,
 )
+from kvorum.toolkit._guarded_puts import Indexed, needed_by_commit, put_guarded, refuse_plain_puts
+from kvorum.toolkit._inner import paging, too_long, with_precondition
+from kvorum.toolkit._rows import scan_rows
+from kvorum.toolkit._transactions import refuse_in_transaction
 from kvorum.transaction import Transaction
 
 T = TypeVar("T")

@@ -11,7 +11,6 @@ from datetime import datetime
 from functools import partial
 from typing import Any
 
-from kvorum._toolkit.rows import Rows, read_rows
 from kvorum.codecs import Codec, codec_of
 from kvorum.entry import Page
 from kvorum.errors import IndexIncomplete, InvalidArgument, PermissionDenied
@@ -23,6 +22,7 @@ from kvorum.patterns.collection.rules import Rule
 from kvorum.patterns.collection.values import TYPED, encode, parts_of, time_mismatch
 from kvorum.patterns.collection.versions import Version
 from kvorum.toolkit import Deadline, enter_event_loop
+from kvorum.toolkit._rows import Rows, read_rows
 
 Arguments = dict[str, Any]
 

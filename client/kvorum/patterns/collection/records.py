@@ -9,13 +9,13 @@ from dataclasses import replace
 from typing import Any, Final
 
 from kvorum import limits
-from kvorum._toolkit.rows import scan_rows
 from kvorum.entry import Entry, Page
 from kvorum.errors import Conflict, InvalidArgument, PermissionDenied
 from kvorum.kv import KV
 from kvorum.patterns.collection.indexes import Schema
 from kvorum.patterns.collection.names import OWNERS
 from kvorum.toolkit import Deadline
+from kvorum.toolkit._rows import scan_rows
 
 _GROWTH: Final = 4
 """If other keys have taken the room of records, the next read is so many times larger."""

@@ -11,7 +11,6 @@ from typing import Any, Final, Self, TypeVar, cast
 from uuid import UUID
 
 from kvorum import limits
-from kvorum._toolkit.preparation import prepare_at_opening
 from kvorum.durations import Duration, to_seconds, ttl_to_milliseconds
 from kvorum.errors import (
     Closed,
@@ -46,6 +45,7 @@ from kvorum.toolkit import (
     store_identity,
     take_turn,
 )
+from kvorum.toolkit._inner import prepare_at_opening
 from kvorum.transaction import Transaction
 
 T = TypeVar("T")

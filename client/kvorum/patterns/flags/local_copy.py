@@ -24,7 +24,6 @@ from copy import copy as copy_of
 from typing import Final
 from weakref import WeakValueDictionary
 
-from kvorum._toolkit import monotonic
 from kvorum.errors import (
     Closed,
     Compacted,
@@ -40,6 +39,7 @@ from kvorum.patterns.flags.records import FlagSet, Records
 from kvorum.patterns.flags.rules import Flag
 from kvorum.patterns.shared.supervision import supervised
 from kvorum.toolkit import Mutex, ProcessStamp, start_in_background, store_identity
+from kvorum.toolkit._inner import monotonic
 from kvorum.watching import Changes, Watch
 
 log = logging.getLogger(__package__)

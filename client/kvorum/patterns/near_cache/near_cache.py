@@ -14,7 +14,6 @@ from dataclasses import astuple, dataclass
 from typing import Any, Final, Literal, Self, TypedDict, TypeVar, Unpack, overload
 
 from kvorum import limits
-from kvorum._toolkit import moved_time
 from kvorum.codecs import (
     BYTES,
     Codec,
@@ -53,6 +52,7 @@ from kvorum.toolkit import (
     partition_of,
     steady_ns,
 )
+from kvorum.toolkit._moved_time import moved_time
 
 T = TypeVar("T")
 

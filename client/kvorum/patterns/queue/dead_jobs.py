@@ -10,7 +10,6 @@ from datetime import UTC, datetime
 from typing import Final
 
 from kvorum import keys, limits
-from kvorum._toolkit import moved_time
 from kvorum.atomic import Atomic
 from kvorum.entry import Entry
 from kvorum.errors import DecodeError, LimitExceeded, RangeTooLarge, UniqueViolation
@@ -21,6 +20,7 @@ from kvorum.patterns.queue.records import JobRecord, distinct, write_job
 from kvorum.patterns.queue.reports import RetriedJobs
 from kvorum.patterns.shared.arguments import check_function
 from kvorum.toolkit import check_count
+from kvorum.toolkit._moved_time import moved_time
 
 OnJobs = Callable[[int], Awaitable[object]]
 

@@ -19,7 +19,6 @@ from types import EllipsisType
 from typing import Any, Final, Generic, TypeVar, assert_never, get_args
 
 from kvorum import keys, limits
-from kvorum._toolkit import paging
 from kvorum.codecs import Codec, encode_key
 from kvorum.entry import Entry
 from kvorum.errors import DecodeError, InvalidArgument, InvalidCursor, LimitExceeded, ResultTooLarge
@@ -37,6 +36,7 @@ from kvorum.patterns.queue.records import JobRecord, check_key
 from kvorum.patterns.queue.reports import JobInfo, JobPage, JobState
 from kvorum.patterns.shared.arguments import check_text
 from kvorum.toolkit import Deadline, check_store
+from kvorum.toolkit._inner import paging
 
 T = TypeVar("T")
 

@@ -9,7 +9,6 @@ from types import EllipsisType
 from typing import Any, Generic, Literal, TypeVar, overload
 
 from kvorum import keys, limits
-from kvorum._toolkit import moved_time
 from kvorum.atomic import Atomic
 from kvorum.codecs import Codec, Typed, ValueType, codec_of, encode_value
 from kvorum.durations import Duration
@@ -68,6 +67,7 @@ from kvorum.toolkit import (
     check_partition_of_writes,
     enter_event_loop,
 )
+from kvorum.toolkit._moved_time import moved_time
 from kvorum.transaction import Transaction
 
 T = TypeVar("T")

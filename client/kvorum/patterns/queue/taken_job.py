@@ -13,7 +13,6 @@ from datetime import datetime, timedelta
 from typing import Final, Self
 
 from kvorum import keys
-from kvorum._toolkit import moved_time
 from kvorum.atomic import Atomic
 from kvorum.entry import Entry
 from kvorum.errors import (
@@ -37,6 +36,7 @@ from kvorum.patterns.shared.leases import AtomicT
 from kvorum.patterns.shared.releasing import NO_ANSWER, give_back
 from kvorum.patterns.shared.stopping import StopFlag
 from kvorum.toolkit import Deadline, check_open, clean_up
+from kvorum.toolkit._moved_time import moved_time
 
 _logger: Final = logging.getLogger("kvorum.patterns")
 

@@ -35,8 +35,6 @@ from types import EllipsisType
 from typing import Any, Final
 
 from kvorum import keys
-from kvorum._toolkit import paging
-from kvorum._toolkit.local_reads import peek
 from kvorum.atomic import Atomic
 from kvorum.codecs import JSON
 from kvorum.durations import Duration, to_seconds, ttl_to_milliseconds
@@ -59,6 +57,8 @@ from kvorum.toolkit import (
     in_calling_thread,
     take_turn,
 )
+from kvorum.toolkit._inner import paging
+from kvorum.toolkit._local_reads import peek
 
 MAX_SESSION_PAGE: Final = 100
 """The maximum number of sessions in a page. With the largest data, they are within

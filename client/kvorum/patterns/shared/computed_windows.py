@@ -11,9 +11,9 @@ from typing import Final
 from weakref import WeakKeyDictionary
 
 from kvorum import limits
-from kvorum._toolkit import monotonic
 from kvorum.errors import InvalidArgument
 from kvorum.kv import KV
+from kvorum.toolkit._inner import monotonic
 
 _MAX_WINDOWS: Final = limits.MAX_RATE_LIMITS
 """One check can have so many limits."""

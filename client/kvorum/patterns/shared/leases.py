@@ -18,11 +18,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Final, TypeVar
 
-from kvorum._toolkit import moved_time
 from kvorum.atomic import Atomic, SyncAtomic
 from kvorum.errors import KvorumError
 from kvorum.kv import KV
 from kvorum.toolkit import ExitHook, RenewedLease
+from kvorum.toolkit._moved_time import moved_time
 
 AtomicT = TypeVar("AtomicT", Atomic, SyncAtomic)
 

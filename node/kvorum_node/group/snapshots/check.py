@@ -1,7 +1,7 @@
 """Checks backups.
 
-kvorum/_shared/snapshot_file.py verifies the checksums while it reads a file. `verify` also decodes
-the content, without a node, RocksDB or a disk:
+kvorum/_base/protocol/snapshot_file.py verifies the checksums while it reads a file. `verify` also
+decodes the content, without a node, RocksDB or a disk:
 
     format 1   compares the content hash of the rows with the one that the node has computed, and
                their position in the log with the header
@@ -17,7 +17,7 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Protocol
 
-from kvorum._shared.snapshot_file import CHECKSUM_BYTES, FILES, SnapshotFile, format_of
+from kvorum._base.protocol.snapshot_file import CHECKSUM_BYTES, FILES, SnapshotFile, format_of
 from kvorum.errors import KvorumError, StorageError
 from kvorum_node.machine import Decoder, Machine, RowHasher, SnapshotDamaged
 from kvorum_node.machine.applied_state import AppliedState

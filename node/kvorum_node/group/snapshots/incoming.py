@@ -13,7 +13,7 @@ from contextlib import closing
 from hashlib import blake2b
 from typing import Final, TypeVar, TypeVarTuple
 
-from kvorum._shared.snapshot_file import CHECKSUM_BYTES, FILES, ROWS, format_of
+from kvorum._base.protocol.snapshot_file import CHECKSUM_BYTES, FILES, ROWS, format_of
 from kvorum.errors import InvalidArgument
 from kvorum_node.group.snapshots import check
 from kvorum_node.group.snapshots.adoption import forget_cluster

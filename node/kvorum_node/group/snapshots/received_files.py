@@ -21,7 +21,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Final, TypeVar, TypeVarTuple
 
-from kvorum._platform.os_threads import WorkerThread
+from kvorum._base.platform.os_threads import WorkerThread
 from kvorum.errors import StorageError
 from kvorum_node.group.group import Group
 from kvorum_node.group.snapshots.stream import CannotStore, FilesRefused, Header, Reading

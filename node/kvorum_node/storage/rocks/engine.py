@@ -67,8 +67,8 @@ from rocksdict import (
     WriteOptions,
 )
 
-from kvorum._platform import system
-from kvorum._shared.declined import DECLINED, Declined
+from kvorum._base.platform import system
+from kvorum._base.protocol.declined import DECLINED, Declined
 from kvorum.errors import DataDirectoryInUse, StorageError
 from kvorum.limits import MIB
 from kvorum_node.storage import forked_rocksdb, rewrites

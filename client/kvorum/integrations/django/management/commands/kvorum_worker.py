@@ -14,7 +14,6 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
-from kvorum._toolkit import writing_output
 from kvorum.errors import DecodeError, KvorumError
 from kvorum.integrations.django.tasks.backend import KvorumBackend
 from kvorum.integrations.django.tasks.framework import InvalidTask, signals, task_backends
@@ -30,6 +29,7 @@ from kvorum.integrations.django.tasks.worker import (
 from kvorum.patterns.queue.worker import reloading
 from kvorum.patterns.shared.stopping import limit_exit
 from kvorum.patterns.sync import Outcome
+from kvorum.toolkit._inner import writing_output
 from kvorum.units import parse_duration
 
 _WORDS: Final = {"finished": "SUCCESSFUL", "dead": "FAILED", "failed": "RETRYING"}

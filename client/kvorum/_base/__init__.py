@@ -1,0 +1,10 @@
+"""The code below the library. The node uses it too, except for threads/.
+
+    platform/   forks, gevent, clocks, and the differences between operating systems
+    protocol/   formats, and the rules for calls, batches, errors and partitions
+    security/   TLS, certificates and tokens
+    network/    connections to nodes
+    threads/    an event loop for blocking callers
+
+Each package imports only those before it, errors.py and limits.py.
+"""

@@ -1,0 +1,61 @@
+"""Locks, queues and waits of the operating system, which gevent's monkey patching does not replace.
+
+A store runs in real threads (os_threads.py). The objects of `threading` and `queue` cannot connect
+these threads under gevent, so kvorum takes the classes from the modules below them. These classes
+are written in C, and the exception of a signal handler cannot leave them in an inconsistent state.
+
+A wait of this module blocks the whole thread, with all its greenlets.
+"""
+
+from _queue import Empty, SimpleQueue
+from _thread import LockType, RLock
+from asyncio import _get_running_loop as running_loop  # None outside of an event loop
+from typing import Any
+
+from kvorum._base.platform.greenlets import active_gevent, original
+
+__all__ = [
+    "Empty",
+    "RLock",
+    "SimpleQueue",
+    "caller_may_block",
+    "new_lock",
+    "posix_spawn",
+    "running_loop",
+    "sleep",
+    "thread_id",
+    "waitpid",
+]
+
+
+def caller_may_block() -> bool:
+    """Return False if callers share their thread, because they are greenlets."""
+    return active_gevent() is None
+
+
+def new_lock() -> LockType:
+    """Like `threading.Lock`."""
+    lock: LockType = original("_thread", "allocate_lock")()
+    return lock
+
+
+def sleep(seconds: float) -> None:
+    """Like `time.sleep`."""
+    original("time", "sleep")(seconds)
+
+
+def thread_id() -> int:
+    """Like `threading.get_ident`."""
+    identity: int = original("_thread", "get_ident")()
+    return identity
+
+
+def posix_spawn(*arguments: Any, **options: Any) -> int:
+    """Like `os.posix_spawn`. Under gevent, `subprocess` works only in the main thread."""
+    pid: int = original("os", "posix_spawn")(*arguments, **options)
+    return pid
+
+
+def waitpid(pid: int) -> None:
+    """Wait for the end of a child of `posix_spawn`."""
+    original("os", "waitpid")(pid, 0)

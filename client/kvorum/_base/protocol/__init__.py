@@ -1,0 +1,22 @@
+"""The formats, and the rules for calls, on which client and node must agree.
+
+    status.py          converts exceptions to and from the status of an RPC
+    batching.py        decides when to send a batch of calls
+    outbox.py          the calling side of a session, without I/O
+    framing.py         joins serialized calls or replies to a message
+    snapshot_file.py   the format of a snapshot file
+    namespaces.py      the names of namespaces and groups, and the partition of a key
+    partitions.py      the partition of a call
+    merged_list.py     a page of a list over all partitions
+    change_table.py    tells the guests of a directory which keys have changed
+    operations.py      the kinds of operations
+    declined.py        the result of a fast path that leaves a call to the ordinary one
+    backoff.py         the delays between the attempts of a call
+    exposure.py        tells whether other machines can use a node
+    atomic_file.py     writes files that are either complete or absent
+    switches.py        environment variables that turn a part of the client on or off
+    lazy_names.py      imports the names of a package when they are first used
+    version.py         the version of kvorum
+
+A module belongs here only if both the node and the client need it.
+"""

@@ -1,0 +1,190 @@
+"""The page "Record": the value and the properties of one key, and its history."""
+
+import asyncio
+from contextlib import suppress
+from typing import Any, Final
+from urllib.parse import urlsplit
+
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from kvorum import Entry
+from kvorum._tools.console import formats, text
+from kvorum._tools.console.context import Link, console_of, form_of, redirect, render, url
+from kvorum._tools.console.pages import editor
+from kvorum._tools.console.pages.addresses import (
+    attachment,
+    folder_of,
+    key_in,
+    keys_url,
+    number_in,
+    record_url,
+    trail,
+    ttl_in,
+)
+from kvorum._tools.console.pages.guards import (
+    home_if_foreign,
+    require_deletable,
+    require_home,
+    require_ordinary,
+    require_restorable,
+)
+from kvorum._tools.console.records import indexes, values, versions
+from kvorum._tools.console.records.pattern_keys import is_login, pattern_of
+from kvorum.errors import Conflict, InvalidArgument
+from kvorum.patterns.collection import StoredIndex
+
+_OVERLAP_BYTES: Final = 1024
+"""A secret at the beginning of a part of a value can have its name in the part before."""
+
+
+async def show(request: Request) -> Response:
+    query = request.query_params
+    key, kv = key_in(query), console_of(request).kv
+    entry = await kv.get(key, type="bytes")
+    if entry is None:
+        frame = await _frame(request, key, expires=False)
+        return render(request, "record_absent.html", status=404, **frame)
+    offset = number_in(query, "offset")
+    display = await asyncio.to_thread(values.display, entry.value, query.get("view"), offset)
+    known = await indexes.indexes_of(kv, key) if entry.index_entries else {}
+    indexed = [(known.get(one.index) or StoredIndex(one.index), one) for one in entry.index_entries]
+    shown = entry.value[max(display.offset - _OVERLAP_BYTES, 0) :]
+    secret = await asyncio.to_thread(text.secret_in, entry.value, shown, entry.metadata)
+    secret = secret or next(filter(None, (indexes.hidden(index) for index, _ in indexed)), "")
+    return render(
+        request,
+        "record.html",
+        entry=entry,
+        ttl=entry.expires_at and await kv.ttl(key),
+        display=display,
+        indexed=[(one, indexes.show(index, str(one.value))) for index, one in indexed],
+        back=query.get("back") or _query_of_list(request),
+        metadata=values.display(entry.metadata) if entry.metadata else None,
+        is_editable=len(entry.value) <= values.MAX_EDITED_BYTES,
+        expiry=_expiry(entry),
+        **await _frame(request, key, expires=entry.expires_at is not None, secret=secret),
+    )
+
+
+async def _frame(
+    request: Request, key: bytes, *, expires: bool, secret: str = ""
+) -> dict[str, Any]:
+    """What record_frame.html needs. A secret is shown only if the user asks for it."""
+    reveal = "1" if "reveal" in request.query_params else ""
+    return {
+        "key": key,
+        "trail": trail(key),
+        "reveal": reveal,
+        "why_hidden": "" if reveal else text.secret_name(key) or secret,
+        "pattern": pattern_of(key, expires=expires),
+        "home": await home_if_foreign(request, key),
+    }
+
+
+def _query_of_list(request: Request) -> str:
+    """Return the search and the page of the list of keys from which the user has come, or ""."""
+    came_from = urlsplit(request.headers.get("referer", ""))
+    return came_from.query if came_from.path == url("/keys") else ""
+
+
+def _expiry(entry: Entry[bytes]) -> str:
+    return entry.expires_at.isoformat() if entry.expires_at else ""
+
+
+async def download(request: Request) -> Response:
+    key = key_in(request.query_params)
+    entry = await console_of(request).kv.get(key, type="bytes")
+    if entry is None:
+        raise HTTPException(404, "The key does not exist.")
+    return Response(
+        entry.value, headers=attachment(key, ".bin"), media_type="application/octet-stream"
+    )
+
+
+async def delete(request: Request) -> Response:
+    form = await form_of(request)
+    key, kv = key_in(form), console_of(request).kv
+    if entry := await kv.get(key, type="bytes"):
+        require_deletable(entry)
+    try:
+        await kv.delete(key, revision=number_in(form, "revision"))
+    except Conflict:
+        message = "The record was not deleted, because it has changed in the meantime."
+        return redirect(request, record_url(key), message, "warn")
+    back = f"{url('/keys')}?{form['back']}" if form.get("back") else keys_url(folder_of(key))
+    link = Link("Open its history", url("/record/history", key=text.address(key)))
+    return redirect(request, back, f"Deleted {text.label(key)}.", link=link)
+
+
+async def change_ttl(request: Request) -> Response:
+    """Set the TTL, or remove it if the form has none. The revision stays the same."""
+    form, kv = await form_of(request), console_of(request).kv
+    key, ttl = key_in(form), ttl_in(form)
+    if "ttl" in form and not form["ttl"].strip():
+        raise InvalidArgument("the TTL is empty: write a duration such as 90s, 5m or 7d, or none")
+    entry = await kv.get(key, type="bytes")
+    require_ordinary(key, entry, ttl)
+    # The store cannot check an expiry time, and the revision does not tell that it has changed.
+    if entry is not None and _expiry(entry) == form["expiry"]:
+        atomic = kv.atomic().check(key, revision=number_in(form, "revision"))
+        with suppress(Conflict):
+            await (atomic.persist(key) if ttl is None else atomic.touch(key, ttl)).commit()
+            outcome = "removed" if ttl is None else f"set to {formats.duration(ttl)}"
+            return redirect(request, record_url(key), f"The TTL was {outcome}.")
+    message = "The TTL was not changed, because the record or its TTL has changed in the meantime."
+    return redirect(request, record_url(key), message, "warn")
+
+
+async def history(request: Request) -> Response:
+    key, kv = key_in(request.query_params), console_of(request).kv
+    at = number_in(request.query_params, "at") or None
+    # This revision is read first, so that a restore cannot replace a value that was not shown.
+    current, store_time = await versions.read_head(kv, key)
+    found = await versions.read_versions(kv, key, at)
+    expires = any(version.expires_at for version in found)
+    secret = next((version.secret for version in found if version.secret), "")
+    return render(
+        request,
+        "record_history.html",
+        current=current,
+        store_time=store_time,
+        is_login=is_login(key),
+        versions=found,
+        at=at,
+        **await _frame(request, key, expires=expires, secret=secret),
+    )
+
+
+async def restore(request: Request) -> Response:
+    form, kv = await form_of(request), console_of(request).kv
+    key = key_in(form)
+    back = url("/record/history", key=text.address(key))
+    old = await versions.read_version(kv, key, number_in(form, "at") or None)
+    if old is not None and old.revision == number_in(form, "restored"):
+        require_ordinary(key, old, ttl_in(form))
+        require_restorable(old)
+        lost = ""
+        with suppress(Conflict):
+            if revision := number_in(form, "revision"):
+                await versions.replace(kv, old, old.value, revision=revision)
+            else:
+                await require_home(request, key, form)
+                lost = await editor.recreate(request, old, old.value, form)
+            message = f"Restored revision {old.revision}.{lost}"
+            return redirect(request, record_url(key), message, "warn" if lost else "good")
+    message = "Nothing was restored, because the record or its history has changed in the meantime."
+    return redirect(request, back, message, "warn")
+
+
+routes = [
+    Route("/record", show),
+    Route("/record/download", download),
+    Route("/record/history", history),
+    Route("/record/delete", delete, methods=["POST"]),
+    Route("/record/ttl", change_ttl, methods=["POST"]),
+    Route("/record/restore", restore, methods=["POST"]),
+    *editor.routes,
+]

@@ -1,0 +1,103 @@
+"""Converts rows of CSV files, and JSON objects whose key is in any field.
+
+If the only other fields are `value` and an optional `ttl`, they are a pair: the value and the TTL.
+Otherwise, all other fields are stored as one object. With --keep-key, the object has all fields.
+
+Rule of this module: the records of a file are all pairs, or all objects.
+"""
+
+import re
+from collections.abc import Callable, Collection
+from typing import Any, Final
+
+from kvorum._tools.cli_base import infer_value
+from kvorum._tools.importer.columns import Columns
+from kvorum._tools.importer.other_stores import ValueEncoding
+from kvorum._tools.json_lines.fields import check_object, kind_of, read_ttl
+from kvorum._tools.json_lines.json_text import Number
+from kvorum._tools.json_lines.records import Record
+from kvorum.errors import InvalidArgument
+
+_SHORTENED: Final = re.compile(r"\d([.,]\d+)?E\+\d\d+")
+"""Spreadsheets shorten long numbers in this way. Different keys can then become equal."""
+
+
+def parse_row(
+    row: dict[str, str],
+    key_column: str,
+    values: ValueEncoding,
+    columns: Columns,
+    *,
+    keeps_key: bool = False,
+    has_no_ttl: bool = False,
+    on_removal: Callable[[], None] = lambda: None,
+) -> Record:
+    """Convert a row of a CSV file, in which all values are text."""
+    cells = {name.casefold(): (name, cell) for name, cell in row.items()}
+    _, key = cells.pop(key_column.casefold(), ("", ""))
+    _check_key(key, key_column)
+    if _SHORTENED.fullmatch(key):
+        raise InvalidArgument(
+            f"the key {key!r} is a number that a spreadsheet has shortened: format the column as"
+            " text before you enter or load the keys"
+        )
+    if is_pair(cells, has_no_ttl=has_no_ttl) and not keeps_key:
+        _, ttl = cells.get("ttl", ("", ""))
+        return Record(key, values.encode(cells["value"][1], key), read_ttl({"ttl": ttl.strip()}))
+    read = infer_value.read_typed if values is ValueEncoding.TYPED else str
+    if not keeps_key:
+        on_removal()
+    stored = {name: read(cell) for name, cell in (row.items() if keeps_key else cells.values())}
+    return Record(key, infer_value.encode(columns.convert(key, row, stored), key))
+
+
+def parse_variable(variable: dict[str, str], values: ValueEncoding) -> Record:
+    """Convert a variable of a .env file."""
+    return Record(variable["key"], values.encode(variable["value"], variable["key"]))
+
+
+def parse_object(
+    content: Any,
+    key_field: str,
+    values: ValueEncoding,
+    *,
+    keeps_key: bool,
+    has_pairs: bool,
+    has_no_ttl: bool,
+    on_removal: Callable[[], None],
+) -> Record:
+    """Convert a JSON object. `has_pairs`: the first objects of the file are pairs."""
+    rest = dict(check_object(content, f'{{"{key_field}": "1", "name": "alice"}}'))
+    if key_field not in rest:
+        raise InvalidArgument(f"field {key_field!r} is missing; the object has {', '.join(rest)}")
+    match rest.pop(key_field):
+        case str(key) | Number(key) | {"$oid": str(key)}:  # MongoDB has a special type for keys
+            pass
+        case int(number) | float(number) if not isinstance(number, bool):
+            key = str(number)
+        case other:
+            raise InvalidArgument(
+                f"field {key_field!r} must be a string or a number, not {kind_of(other)}"
+            )
+    _check_key(key, key_field)
+    if keeps_key:
+        return Record(key, infer_value.encode(content, key))
+    if has_pairs:
+        if not is_pair(rest, has_no_ttl=has_no_ttl):
+            raise InvalidArgument(
+                "the previous records were read as a key and a 'value', but this one has the fields"
+                f" {', '.join(content):.200}: give --keep-key to store all records as objects"
+            )
+        return Record(key, values.encode_json(rest["value"], key), read_ttl(rest))
+    on_removal()
+    return Record(key, infer_value.encode(rest, key))
+
+
+def is_pair(rest: Collection[str], *, has_no_ttl: bool) -> bool:
+    """Return whether the fields beside the key are those of a pair."""
+    return "value" in rest and len(rest) == 1 + ("ttl" in rest and not has_no_ttl)
+
+
+def _check_key(key: str, name: str) -> None:
+    if not key:
+        raise InvalidArgument(f"field {name!r} is empty: each record needs a key")

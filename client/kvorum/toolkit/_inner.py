@@ -1,0 +1,29 @@
+"""Names of the inner packages that patterns and integrations need. They are not public."""
+
+from kvorum._base.platform.clocks import monotonic
+from kvorum._base.platform.pipes import writing_output
+from kvorum._base.threads.together import stay_alone
+from kvorum._calls.pages import paging, too_long
+from kvorum._calls.preparation import prepare_at_opening
+from kvorum._calls.target import Cluster, Directory, Memory, parse_target, split_namespace
+from kvorum.codecs.annotations import types_at
+from kvorum.codecs.equality import differences, field_names
+from kvorum.toolkit._partitions import with_precondition
+
+__all__ = [
+    "Cluster",
+    "Directory",
+    "Memory",
+    "differences",
+    "field_names",
+    "monotonic",
+    "paging",
+    "parse_target",
+    "prepare_at_opening",
+    "split_namespace",
+    "stay_alone",
+    "too_long",
+    "types_at",
+    "with_precondition",
+    "writing_output",
+]

@@ -1,0 +1,158 @@
+"""The store for express-session, and the application and the stores in the manual."""
+
+import asyncio
+import json
+import os
+import re
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+import kvorum
+from tests.support.client.outages import unreachable_target
+from tests.support.eventually import DEADLINE_SECONDS
+from tests.support.node.secured import SecuredNode
+from tests.support.sources import ROOT
+from tests.support.typescript import both
+from tests.support.typescript_calls import COUNTING
+from tests.support.typescript_manual import REFERENCE, SHOP
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+
+async def run(site: Path, command: str, **variables: str) -> subprocess.CompletedProcess[str]:
+    env = os.environ | {"SESSION_SECRET": "test"} | variables
+    ended = await asyncio.to_thread(
+        subprocess.run, command.split(), cwd=site, env=env, capture_output=True, text=True
+    )
+    assert ended.returncode == 0, ended.stdout + ended.stderr
+    return ended
+
+
+async def test_the_contract_of_express_session(node: SecuredNode, site: Path) -> None:
+    shutil.copy(ROOT / "tests/typescript/express-contract.js", site)
+    await run(
+        site,
+        "node express-contract.js",
+        KVORUM_TARGET=f"localhost:{node.address.rpartition(':')[2]}",
+        KVORUM_TLS_CA=str(node.certificates.tls().ca),
+        KVORUM_TOKEN=node.tokens["administrator"],
+    )
+
+
+async def test_a_touch_is_one_rpc_with_partitions(example: Path, node: SecuredNode) -> None:
+    async with both(example, node, partitions=2) as (_, ts):
+        await ts(COUNTING)
+        outcome = await ts("""(async () => {
+            const { expressStore } = await import("../index.js");
+            const { promisify } = await import("node:util");
+            const store = expressStore({Store: class {}}, kv);
+            const session = (originalMaxAge) => ({cookie: {originalMaxAge}});
+            await promisify(store.set)("id", session(60_000));
+            await promisify(store.touch)("id", session(90_000));
+            attempts.length = 0;
+            await promisify(store.touch)("id", session(90_000));
+            return [attempts.length, await promisify(store.get)("id")];
+        })()""")
+    assert outcome == [1, {"cookie": {"originalMaxAge": 90_000}}]
+
+
+async def test_the_stores_for_other_libraries(node: SecuredNode, site: Path) -> None:
+    for name, code in re.findall(r"```javascript\n// (\S+-store.mjs)\n(.*?)```", REFERENCE, re.S):
+        (site / name).write_text(code)
+    shutil.copy(ROOT / "tests/typescript/recipes.js", site)
+    ended = await run(
+        site,
+        "node recipes.js",
+        KVORUM_TARGET=f"localhost:{node.address.rpartition(':')[2]}",
+        KVORUM_TLS_CA=str(node.certificates.tls().ca),
+        KVORUM_TOKEN=node.tokens["administrator"],
+    )
+    assert "Warning" not in ended.stderr
+
+
+async def test_the_types_of_express_session_accept_the_store(site: Path) -> None:
+    (site / "typed.ts").write_text("""
+        import session from "express-session";
+        import { expressStore, Kvorum } from "kvorum";
+        session({ store: expressStore(session, Kvorum.open(), { ttlMs: 1000 }), secret: "test" });
+    """)
+    tsc = "../checkout/client/typescript/node_modules/.bin/tsc"
+    await run(site, f"{tsc} --strict --noEmit --module nodenext --types node typed.ts")
+
+
+PASSPORT = """
+import { randomBytes } from "node:crypto";
+import passport from "passport";
+passport.serializeUser((user, done) => done(null, user));
+passport.deserializeUser((user, done) => done(null, user));
+app.get("/", (request, response) => response.json(request.session.user ?? null));
+app.use(passport.session());
+app.post("/remember", (request, response) => request.login("ann", (error) => {
+  request.session.cookie.maxAge = 30 * 86_400_000;
+  response.json(error?.reason ?? null);
+}));
+app.post("/days", async (request, response) => {
+  const record = await kv.get(Buffer.from(`expiring:sessions:${request.sessionID}`));
+  response.json(Math.round(Number(record.expireTimeMs - record.updateTimeMs) / 86_400_000));
+});
+app.post("/fill", async (request, response) => {
+  await kv.put("ballast", randomBytes(110_000).toString("base64"));
+  response.json(null);
+});
+app.post("/user", (request, response) => response.json(request.user ?? null));
+app.post("/leave", (request, response) => {
+  const key = `expiring:sessions:${request.sessionID}`;
+  request.logout(async (error) => response.json(error?.reason ?? await kv.get(key) ?? null));
+});
+"""
+BROWSER = """
+const server = app.listen(0, "127.0.0.1", async () => {
+  let cookie = "";
+  const answers = [];
+  for (const path of process.argv.slice(2)) {
+    const headers = { cookie, connection: "close" };
+    const request = { method: path === "/" ? "GET" : "POST", headers };
+    const response = await fetch(`http://127.0.0.1:${server.address().port}${path}`, request);
+    cookie = response.headers.get("set-cookie")?.split(";")[0] ?? cookie;
+    answers.push([response.status, await response.text()]);
+  }
+  console.log(JSON.stringify(answers));
+  server.close();
+  kv.close();
+});
+"""
+
+
+async def test_the_express_application(node: SecuredNode, site: Path) -> None:
+    (site / "site.js").write_text(SHOP + PASSPORT + BROWSER)
+    ended = await run(
+        site,
+        "node site.js / /login / /logout /",
+        KVORUM_TARGET=f"localhost:{node.address.rpartition(':')[2]}",
+        KVORUM_TLS_CA=str(node.certificates.tls().ca),
+        KVORUM_TOKEN=node.tokens["administrator"],
+    )
+    assert json.loads(ended.stdout) == [[200, text] for text in ("null", "", '"ann"', "", "null")]
+    assert ended.stderr == ""
+
+    tls, token = node.certificates.tls(), node.tokens["administrator"]
+    async with kvorum.open(node.address, tls=tls, token=token, timeout=DEADLINE_SECONDS) as kv:
+        await kv.namespaces.create("shop", quota=100_000)
+    ended = await run(
+        site,
+        "node site.js /remember /days /days /fill /user /leave /user /remember",
+        KVORUM_TARGET=f"kvorum://localhost:{node.address.rpartition(':')[2]}/shop",
+        KVORUM_TLS_CA=str(tls.ca),
+        KVORUM_TOKEN=token,
+    )
+    answers = [json.loads(text) for _, text in json.loads(ended.stdout)]
+    assert answers == [None, 30, 30, None, "ann", None, None, "QUOTA_EXCEEDED"]
+
+    with unreachable_target() as target:
+        ended = await run(site, "node site.js / /login /login /", KVORUM_TARGET=target)
+    assert [status for status, _ in json.loads(ended.stdout)] == [200, 503, 503, 503]
+    errors = [line for line in ended.stderr.splitlines() if "ECONNREFUSED" in line]
+    assert [line for line in errors if "earlier call" not in line] == [errors[0]]
