@@ -268,10 +268,16 @@ async def test_variants_survive_back(visit: Visit, local: KV, meanwhile: str) ->
     await expect(page.get_by_text("another client has changed the variants")).to_be_visible()
 
 
-async def test_rules_survive_explain(visit: Visit, local: KV) -> None:
+@pytest.mark.parametrize("after_an_error", [False, True])
+async def test_rules_survive_explain(visit: Visit, local: KV, after_an_error: bool) -> None:
     await FeatureFlags(local).set("a")
     page = (await visit("/flags/flag?name=a", kv=local)).page
     await page.get_by_label("One user id").fill("ann\nbob")
+    if after_an_error:
+        await page.locator("[name=percentage]").fill("500")
+        await button(page, "Save").click()
+        await expect(page.get_by_text("Nothing was saved")).to_be_visible()
+        await page.locator("[name=percentage]").fill("50")
     await button(page, "Explain").click()
     await expect(page.locator("#answer")).to_be_visible()
     await expect(page.get_by_label("One user id")).to_have_value("ann\nbob")

@@ -226,11 +226,12 @@ function draftNotice(form) {
 
 function restoreDrafts() {
   if (document.body.dataset.method !== "GET") return; // The answer to a form has the typed text.
-  // Back, a reload after an outage, or another form of this page, such as Explain.
-  const isSameVisit =
-    performance.getEntriesByType("navigation")[0]?.type !== "navigate" ||
-    document.referrer.split("?")[0] === location.origin + location.pathname;
+  // Back, a reload after an outage, or another form of this page, such as Explain. After an error,
+  // this page has the address to which its form was sent.
+  const isReturn = performance.getEntriesByType("navigation")[0]?.type !== "navigate";
+  const comesFrom = (address) => document.referrer.split("?")[0] === address.split(/[?#]/)[0];
   for (const form of document.querySelectorAll("form[data-draft]")) {
+    const isSameVisit = isReturn || comesFrom(location.href) || comesFrom(form.action);
     const draft = JSON.parse(sessionStorage.getItem(draftName(form)));
     sessionStorage.removeItem(draftName(form));
     if (draft && isSameVisit) fill(form, new URLSearchParams(draft));
