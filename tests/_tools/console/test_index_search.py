@@ -90,6 +90,23 @@ async def test_values_and_errors_have_the_types_of_the_catalog(
     assert (await find(web, "other", "1")).status_code == 404
 
 
+async def test_null_in_a_later_field_is_found_as_it_is_shown(
+    web: httpx.AsyncClient, memory: KV
+) -> None:
+    await fill(memory, team=Index(("city", "team")))
+    await Collection(memory, "{u}").put(3, {"city": "Rome", "age": None, "team": "red"})
+    assert '<dd class="mono">Rome, null</dd>' in (await web.get("/record?key={u}:3")).text
+    for search, expected in {
+        ("place", "Rome, null"): "3",
+        ("team", "Rome, null"): "02",
+        ("mail", "null"): "",
+        ("code", "null"): "",
+    }.items():
+        page = await find(web, *search)
+        found = "".join(link[-1] for link in links(page, r"/record\?"))
+        assert (page.status_code, found) == (200, expected), search
+
+
 async def test_an_incomplete_index_is_refused(web: httpx.AsyncClient, memory: KV) -> None:
     await fill(memory)
     catalog = (await memory.get("collection:{u}")).value

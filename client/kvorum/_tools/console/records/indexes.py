@@ -115,7 +115,9 @@ def _ranges(index: StoredIndex, typed: str, is_beginning: bool) -> list[tuple[by
 def _readings(typed: str, kind: str | None) -> Iterator[Any]:
     """Yield the values for which a text can stand."""
     yield typed
-    if kind == "float":
+    if typed == "null":
+        yield None
+    elif kind == "float":
         with suppress(ValueError):
             yield float(typed)
     elif re.fullmatch("0|-?[1-9][0-9]{0,18}", typed):
