@@ -449,17 +449,28 @@ def test_a_write_alone_is_synced_by_the_event_loop_before_it_is_visible(kv: Sync
 
 
 def test_the_single_writes_of_patterns_are_synced_by_the_event_loop(kv: SyncKV) -> None:
-    users, lock, held = Collection(kv, "user"), Lock(kv, "a"), list[Any]()
+    users = Collection(kv, "user")
     users.put(1, {})
     names = threads_that_sync(kv)
-    for write in (
-        lambda: users.update(1, {"age": 1}),
-        lambda: Queue(kv, "mail").put(1),
-        lambda: held.append(lock.acquire()),
-        lambda: lock.release(held[0]),
-    ):
-        until_alone(kv, write)
+    until_alone(kv, lambda: users.update(1, {"age": 1}))
+    until_alone(kv, lambda: Queue(kv, "mail").put(1))
     assert "kvorum-log-disk" not in names
+
+
+@pytest.mark.parametrize("pattern", ["lock", "miss"])
+def test_patterns_time_out_while_the_disk_hangs(tmp_path: Path, pattern: str) -> None:
+    may_end = threading.Event()
+    with kvorum.open_sync(tmp_path, timeout=0.5) as kv:
+        kv.put("a", 1, timeout=WAIT_SECONDS)
+        lock, pages = Lock(kv, "a"), Cache(kv, "pages", ttl=60)
+        write = lock.acquire if pattern == "lock" else lambda: pages.get_or_compute("a", lambda: 1)
+        syncs = threads_that_sync(kv, lambda: may_end.wait(WAIT_SECONDS))
+        try:
+            with pytest.raises(DeadlineExceeded):
+                until_alone(kv, write)
+            assert "kvorum" not in syncs
+        finally:
+            may_end.set()
 
 
 def test_a_single_call_in_the_event_loop_leaves_the_sync_to_a_thread(kv: SyncKV) -> None:

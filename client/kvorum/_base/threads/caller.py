@@ -95,11 +95,6 @@ async def run_for(thread: int, work: Callable[[], Awaitable[T]]) -> T:
     return await work()
 
 
-def runs_for_thread() -> bool:
-    """Whether `run_for` has begun the current task, or one that has created it."""
-    return _served.get() is not None
-
-
 def current_caller() -> "asyncio.Task[object] | int":
     """Return the thread for which the current task runs, or else the task itself.
 

@@ -1,8 +1,7 @@
 """An embedded store. It runs the same state machine as a node, without a network.
 
 Short reads are answered at once, in the thread of the caller (requests/direct_reads.py of the
-node). A blocking write that is alone needs no batch either (handover.py). The same
-shortcut commits the single write of a pattern that runs for a thread in the event loop.
+node). A blocking write that is alone needs no batch either (handover.py).
 
 Other calls that arrive while a batch runs form the next batch, and share its fsync. A list that
 counts takes long, so it is a batch of its own and runs concurrently with the others. Batches begin
@@ -21,11 +20,9 @@ from typing import TYPE_CHECKING, Final, cast
 
 from kvorum import limits
 from kvorum._base.platform.clocks import perf_counter
-from kvorum._base.platform.forks import has_own_thread
 from kvorum._base.platform.primitives import caller_may_block
 from kvorum._base.protocol.declined import DECLINED, Declined
 from kvorum._base.protocol.status import from_status
-from kvorum._base.threads.caller import runs_for_thread
 from kvorum._transport.backend import Backend, RootBackend, Wait
 from kvorum._transport.cluster.transitions import Event
 from kvorum._transport.embedded.feed import EmbeddedFeed
@@ -55,9 +52,6 @@ DIRECT_SECONDS: Final = 0.003
 """After direct reads of tasks and greenlets have taken this time in total, their reads wait for a
 batch. A task or greenlet that only reads would otherwise never let the others run."""
 
-_ALONE_BYTES: Final = 16 * limits.KIB
-"""A larger write can be a part of a bulk load, which prepares its next write during the fsync."""
-
 _CONTENDED_READS: Final = 8
 _UNCONTENDED_READS: Final = 256
 _SLEEP_SECONDS: Final = 0.00001
@@ -81,9 +75,6 @@ class GroupBackend(Backend):
         self.is_closed = False
         self._feeds: set[EmbeddedFeed] = set()
         self._handover = Handover(self, self._write_alone)
-        self._has_own_thread = has_own_thread(loop)
-        self._may_wait_for_disk = False
-        """About the newest call. Single calls and tasks rely on timers, which would not fire."""
         self._direct_seconds = 0.0
         """See DIRECT_SECONDS. All threads add to it, and a lost update is harmless."""
         self._reads_since_sleep = 0
@@ -96,7 +87,6 @@ class GroupBackend(Backend):
         check_loop(self._loop)
         if (reply := self.call_here(call, timeout_seconds, None)) is not DECLINED:
             return reply
-        self._may_wait_for_disk = self._has_own_thread and runs_for_thread()
         pending = PendingCall(call, timeout_seconds, self._loop)
         self._deadlines.add(pending)
         self._enqueue(pending)
@@ -238,14 +228,7 @@ class GroupBackend(Backend):
         try:
             self._node.check_place()
             has_begun = True
-            call = batch[0].call
-            is_alone = self._may_wait_for_disk and len(batch) == 1 and not self._waiting
-            is_short = is_alone and not exceeds(call, _ALONE_BYTES)
-            if is_short and (reply := self._node.write_alone(call)) is not DECLINED:
-                reply.id = call.id
-                answer([reply])
-            else:
-                self._node.dispatch([pending.call for pending in batch], answer)
+            self._node.dispatch([pending.call for pending in batch], answer)
         except Exception as error:  # noqa: BLE001 - callers must not wait forever
             for pending in batch:
                 kind = OutcomeUnknown if has_begun and pending.maybe_applied else StorageError
