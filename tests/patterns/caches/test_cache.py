@@ -13,6 +13,7 @@ from tests.support.client import caches
 from tests.support.client.caches import SHORT_SECONDS, Source, eventually_true, keys_of
 from tests.support.client.round_trips import RoundTrips, counting
 from tests.support.client.targets import on_every_kind
+from tests.support.eventually import eventually
 
 other = caches.other
 
@@ -186,10 +187,33 @@ async def test_the_tags_of_an_entry_can_change(kv: KV, other: KV) -> None:
 
 async def test_a_hit_without_tags_is_a_plain_get(kv: KV, round_trips: RoundTrips) -> None:
     pages, source = Cache(kv, "pages", ttl=300), Source()
-    for requests in (["get", "txn", "txn"], ["get"]):
+    for requests in (["txn", "txn", "txn"], ["txn"], ["get"]):
         round_trips.reset()
         assert await pages.get_or_compute("a", source.compute) == 1
         assert round_trips.requests == requests
+    await pages.delete("a")
+    round_trips.reset()
+    assert await pages.get_or_compute("a", source.compute) == 2
+    assert round_trips.requests == ["txn", "txn", "txn"]
+
+
+@pytest.mark.parametrize("history", ["none", "expired", "deleted"])
+async def test_a_miss_that_waits_for_another_process_only_reads(memory: KV, history: str) -> None:
+    """A full store, or a user without the permission, would refuse a write."""
+    here, there = (Cache(memory, "pages", ttl=300) for _ in range(2))
+    source = Source(open=False)
+    if history != "none":
+        await there.set("a", 0, ttl=(ttl := 1 if history == "expired" else None))
+        await here.get_or_compute("a", lambda: asyncio.sleep(0, 0), ttl=ttl)
+        await (asyncio.sleep(1.05) if history == "expired" else there.delete("a"))
+    computing = asyncio.create_task(there.get_or_compute("a", source.compute))
+    await source.begun.wait()
+    with counting(memory) as trips:
+        waiting = asyncio.create_task(here.get_or_compute("a", source.compute))
+        await eventually(lambda: here.statistics.waits == 1)
+    source.go.set()
+    assert await waiting == await computing == 1
+    assert trips.requests == (["get", "txn"] if history == "deleted" else ["txn"])
 
 
 async def test_an_invalidation_can_be_part_of_a_transaction(

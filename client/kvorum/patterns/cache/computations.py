@@ -125,8 +125,7 @@ class Computations:
                     return self.hit(copy)
             began = next(self._order)
             with self._guard():
-                # A hit needs no lease, and a miss learns of one when it tries to acquire it.
-                seen = await self._read(plan, timeout, with_lease=plan.stale_ms > 0)
+                seen = await self._reader.look_up(plan, timeout)
                 if seen.is_fresh:
                     return self.hit(seen)
                 await enter_event_loop()
@@ -150,9 +149,6 @@ class Computations:
     async def close(self) -> None:
         await self._flights.close()
 
-    async def _read(self, plan: Plan, timeout: float | None, *, with_lease: bool) -> Lookup:
-        return (await self._reader.read([plan.key], plan, timeout, with_lease=with_lease))[plan.key]
-
     def _use(self, seen: Lookup) -> Any:
         if seen.metadata.captured:
             self._records.bequeath(seen.generations(seen.metadata.captured))
@@ -164,8 +160,7 @@ class Computations:
         Once the function has run, this neither declines nor raises `StoreIsAway`.
         """
         plan = request.plan
-        has_waited = self._is_being_computed(request, seen)
-        self.counts["waits"] += has_waited
+        self.counts["waits"] += self._is_being_computed(request, seen)
         futile_waits = _MAX_FUTILE_WAITS if _has_lease_around(plan) else 0
         while True:
             may_wait = futile_waits < _MAX_FUTILE_WAITS
@@ -182,10 +177,7 @@ class Computations:
                 return decode_result(plan.key, computed.encoded, plan.codec)
             before = seen
             with self._guard():
-                seen = await self._read(plan, request.timeout, with_lease=True)
-            if not has_waited and seen.lease_seconds is not None:
-                has_waited = True
-                self.counts["waits"] += 1
+                seen = await self._reader.look_up(plan, request.timeout)
             if seen.is_fresh:
                 return self._use(seen)
             is_replaced = before.lease_revision not in (0, seen.lease_revision)

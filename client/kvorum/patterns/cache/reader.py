@@ -54,7 +54,7 @@ class Lookup:
     is_fresh: bool = False
     """The entry is valid, and its `ttl` is not over."""
     revision: int = 0
-    """The revision of the store. Like the lease, it is known only after a read `with_lease`."""
+    """The revision of the store. Like the lease, it is known only after `look_up`."""
     lease_seconds: float | None = None
     """How long another caller may compute the value at most. None if there is no lease."""
     lease_revision: int = 0
@@ -75,6 +75,20 @@ class Reader:
         self._consistency = consistency
         self._remembered: OrderedDict[str, Sequence[str]] = OrderedDict()
         """For each key, the other records that its entry depended on when it was last used."""
+        self._lifetimes: dict[str, Deadline] = {}
+        """For keys whose last hit needed only the entry, the time until this entry expires."""
+
+    async def look_up(self, plan: Plan, timeout: float | None) -> Lookup:
+        """Like `read`, with the lease unless the entry is fresh.
+
+        If a hit is likely, a plain get comes first, because it is cheaper than a transaction.
+        """
+        key = plan.key
+        if not plan.tags and (lifetime := self._lifetimes.get(key)) and lifetime.seconds_left:
+            if (seen := (await self.read([key], plan, timeout))[key]).is_fresh:
+                return seen
+            self.expect_miss(key)
+        return (await self.read([key], plan, timeout, with_lease=True))[key]
 
     async def read(
         self,
@@ -118,6 +132,8 @@ class Reader:
                     lease = found[leases[0]]
                     seen.revision, seen.lease_revision = result.revision, _revision(lease)
                     seen.lease_seconds = _remaining_seconds(lease, result.at)
+                elif leases and result and stored and stored.expires_at and not needed:
+                    self._expect_hits(key, (stored.expires_at - result.at).total_seconds())
 
         deadline = Deadline.of(records.kv, timeout)
         while pending:
@@ -200,6 +216,14 @@ class Reader:
     def expect(self, key: str, metadata: Metadata) -> None:
         """Prepare the first read of an entry that this process has stored."""
         self._remember(key, self._needed(key, metadata))
+
+    def expect_miss(self, key: str) -> None:
+        self._lifetimes.pop(key, None)
+
+    def _expect_hits(self, key: str, seconds: float) -> None:
+        if len(self._lifetimes) >= REMEMBERED_KEYS:
+            self._lifetimes.clear()
+        self._lifetimes[key] = Deadline(seconds)
 
     def _has_copy(self, entry: Entry[bytes] | None) -> bool:
         """Whether the near cache has this version of the entry."""

@@ -52,10 +52,11 @@ class Cache(Generic[T]):
     value. After two computations that stored nothing, a caller stops waiting for other processes.
 
     Cost in round trips: a hit 1; a miss 3, of which 2 write; waiting for a computation in another
-    process 4 and a watch; `set` 1, with tags 2; `delete` and `invalidate` 1, regardless of how many
+    process 2 and a watch; `set` 1, with tags 2; `delete` and `invalidate` 1, regardless of how many
     entries a tag has. `get_many` and `set_many` need as many as `get` and `set`. The first hit of a
     key needs 2 if the entry has tags that the call does not name. The object then remembers them,
-    for 10,000 keys.
+    for 10,000 keys. A miss can need one more read if the entry of an earlier hit was removed before
+    its end, for example by another process.
 
     `ttl` is the default TTL of the values. No entry can live longer than `max_ttl`, which is one
     day by default, or `ttl` if that is longer. Programs that share a cache can use different
