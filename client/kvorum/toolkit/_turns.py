@@ -34,6 +34,6 @@ async def take_turn(kv: KV, key: str, timeout: float | None) -> AsyncIterator[fl
     line = _lines.get().setdefault((backend.connection, backend.reference, key), Line())
     began = monotonic()
     stay_alone()  # In a batch, the block would keep its turn while later functions wait for it.
-    async with line.turn(seconds / 2):
+    async with line.turn(seconds / 2, seconds):
         # Error messages show the result, so it is rounded.
         yield seconds - min(round(monotonic() - began, 2), seconds / 2)
