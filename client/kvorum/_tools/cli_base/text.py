@@ -20,12 +20,14 @@ _UNDECODED: Final = re.compile("[\udc80-\udcff]")
 
 
 def decode(data: bytes) -> str:
-    """Decode UTF-8, or the encoding that the first bytes select.
+    """Decode UTF-8, or the encoding that a byte-order mark selects.
 
     Raises:
         UnicodeDecodeError: the bytes are not valid in this encoding.
     """
-    return data.decode(json.detect_encoding(data))
+    encoding = json.detect_encoding(data)
+    # These names are guesses from zero bytes, with which binary data would silently become text.
+    return data.decode("utf-8" if encoding.endswith(("-le", "-be")) else encoding)
 
 
 class TextInput:

@@ -103,6 +103,15 @@ def test_text_in_an_unknown_encoding_is_refused(store: Store) -> None:
     assert "the value is not UTF-8" in ran.stderr
 
 
+def test_zero_bytes_without_a_mark_do_not_select_an_encoding(store: Store) -> None:
+    names, protobuf = b"a\0b\0", b"\x08\x00\x10\x96\x01\x18"
+    store.put_bytes(names, "--text")
+    assert store("get", "k").out_bytes == names
+    ran = store.put_bytes(protobuf)
+    assert ran.exit_code == 1
+    assert "store it with --bytes" in ran.stderr
+
+
 def test_text_and_bytes_exclude_each_other(store: Store) -> None:
     ran = store("put", "k", "v", "--text", "--bytes")
     assert ran.status == 2
