@@ -4,6 +4,7 @@ import asyncio
 import signal
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -129,6 +130,7 @@ def test_hits_of_patterns_need_no_event_loop(kv: SyncKV) -> None:
 def test_searches_need_no_event_loop(kv: SyncKV) -> None:
     users = Collection(kv, "user", indexes={"mail": kvorum.patterns.Unique("mail")})
     users.put(1, {"mail": "a"})
+    time.sleep(0.002)  # In the millisecond of a write, the node does not look.
     users.count()  # The node finds out that no record is about to expire.
     with blocked_loop(kv):
         assert [users.get_by("mail", "a")] == list(users.find("mail")) != []
