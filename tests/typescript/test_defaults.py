@@ -113,7 +113,7 @@ async def test_a_later_namespace_with_the_same_name_is_refused(
         await kv.namespaces.drop("shop", keep_permissions=True)
         await kv.namespaces.create("shop", partitions=partitions)
         for call in ("put('a', 2)", "get('a')", "list()", "ping()", "put('a', 2)"):
-            with pytest.raises(Thrown, match="NAMESPACE_NOT_FOUND"):
+            with pytest.raises(Thrown, match=r'NAMESPACE_NOT_FOUND.*"shop".*connect again'):
                 await ts(f"kv.{call}")
         assert not await kv.namespace("shop").list()
 

@@ -16,6 +16,11 @@ import { type Turn, WriteOrder } from "./write-order.js";
 const isRefusal = (error: unknown, reason: string) =>
   hasReason(error, reason) && !error.mayBeApplied;
 
+function dropped(namespace: string, mayBeApplied = false) {
+  const message = `the namespace "${namespace}" was dropped: if it was created again, connect again`;
+  return clientError("NAMESPACE_NOT_FOUND", message, { metadata: { namespace }, mayBeApplied });
+}
+
 const timeoutOf = (limits?: Limits) => (limits?.end === undefined ? undefined : limits.leftMs);
 
 export class Namespace {
@@ -72,7 +77,13 @@ export class Namespace {
       limits?.check();
       return request();
     };
-    return this.connection.call(method, next, { timeoutMs: timeoutOf(limits) });
+    return this.connection.call(method, next, { timeoutMs: timeoutOf(limits) }).catch(this.rethrow);
+  };
+
+  /** For a namespace that was dropped, a node knows only the ID in the request, and not the name. */
+  private readonly rethrow = (error: unknown): never => {
+    const isDropped = this.info && hasReason(error, "NAMESPACE_NOT_FOUND");
+    throw isDropped ? dropped(this.name, error.mayBeApplied) : error;
   };
 
   /** Reads only the revision, which any permission in the namespace allows. */
@@ -143,7 +154,7 @@ export class Namespace {
         way.timeoutMs = timeoutOf(limits);
         return (await this.connection.call(KVService.txn, next, way)).result!;
       } catch (error) {
-        if (!hasReason(error, "CLIENT_FORGOTTEN")) throw error;
+        if (!hasReason(error, "CLIENT_FORGOTTEN")) return this.rethrow(error);
         if (this.clientId === registration) this.clientId = undefined;
         if (error.mayBeApplied) throw error;
       } finally {
@@ -172,9 +183,6 @@ export class Namespace {
     const { name } = this;
     const [found] = (await call(KVService.getNamespaces, () => ({ name, linearizable })))
       .namespaces;
-    if (found.id > (this.info ??= found).id) {
-      const message = `the namespace "${name}" was dropped, and another one has its name: connect again`;
-      throw clientError("NAMESPACE_NOT_FOUND", message, { metadata: { namespace: name } });
-    }
+    if (found.id > (this.info ??= found).id) throw dropped(name);
   }
 }
