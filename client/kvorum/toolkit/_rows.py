@@ -1,6 +1,6 @@
 """The lists of collections. A record is converted only once, when its caller knows into what."""
 
-from collections.abc import AsyncGenerator, Callable, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
 from typing import Any
 
 from kvorum import codecs
@@ -22,7 +22,7 @@ class Rows:
         self._response, self._keys_only = response, keys_only
         self.revision, self.count = response.revision, response.count
         self.cursor = response.next_page_token or None
-        self.complete = self.cursor is None
+        self.complete, self.has_gap = self.cursor is None, response.has_gap
 
     def __len__(self) -> int:
         return len(self._response.records)
@@ -54,13 +54,20 @@ class Rows:
 
 
 async def read_rows(
-    kv: KV, timeout: float | None, *, companion: str | None = None, **options: Any
+    kv: KV,
+    timeout: float | None,
+    *,
+    companion: str | None = None,
+    witnesses: Iterable[dict[str, Any]] = (),
+    **options: Any,
 ) -> Rows:
-    """Like `KV.list` for one page. kv.proto describes `companion` and `count_collection`."""
+    """Like `KV.list` for one page. kv.proto describes the further arguments."""
     call = list_call(**options)
     request = call.list
     if companion is not None:
         request.index.companion_key = codecs.encode_key(companion)
+    for selection in witnesses:
+        request.witnesses.append(list_call(limit=1, **selection).list.index)
     set_consistency(request, kv._consistency, None)  # noqa: SLF001 - only patterns need this
     try:
         response = (await kv._send(call, kv._seconds(timeout))).list  # noqa: SLF001 - as above

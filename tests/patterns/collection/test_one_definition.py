@@ -21,8 +21,9 @@ from kvorum import (
     limits,
 )
 from kvorum.patterns import Collection, Index, Paginator, Unique
-from kvorum.patterns.collection import Catalogs, gaps, reindexing
+from kvorum.patterns.collection import Catalogs, query, reindexing
 from kvorum.patterns.indexes import encode
+from kvorum.toolkit._rows import Rows, read_rows
 from tests.support.client.round_trips import counting
 from tests.support.seeds import seeds
 
@@ -283,7 +284,7 @@ async def test_an_older_index_needs_no_step_until_it_has_none(memory: KV, is_lar
         await chores.count("i", prefix=(8,))
     with counting(memory) as trips:
         assert await ids(chores, prefix=(7,)) == "02468"
-    assert trips.requests == ["list"] * 3  # the page, and two parts of the witness
+    assert trips.requests == ["list"]
 
     async def search(_: object) -> None:
         assert await ids(chores, prefix=(7,)) == "02468"
@@ -346,21 +347,23 @@ async def test_the_check_stores_its_progress_among_keys_that_are_no_records(
     assert trips.requests.count("txn") == 2 + 3 * 2  # the witness, the result, and three steps
 
 
-async def test_a_gap_that_is_closed_after_the_page_is_not_overlooked(
+async def test_a_gap_that_exists_only_at_the_revision_of_the_page_is_not_overlooked(
     memory: KV, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await without_nulls(memory)
-    chores = app(memory, PAIR)
-    assert await ids(chores, prefix=(7,)) == ""
-    await chores.put(1, {"user": 7})
-    look = gaps.Gaps.look
+    await (chores := app(memory, PAIR)).put(1, {"user": 7, "due": 1})
+    assert await ids(chores, prefix=(7,)) == "1"
 
-    async def late(self: gaps.Gaps) -> set[float]:
+    async def during_gap(*arguments: Any, **options: Any) -> Rows:
+        await chores.put(1, {"user": 7})
+        rows = await read_rows(*arguments, **options)
         await chores.put(1, {"user": 7, "due": 1})
-        return await look(self)
+        return rows
 
-    monkeypatch.setattr(gaps.Gaps, "look", late)
-    assert await ids(app(memory, PAIR), prefix=(7,)) == "1"
+    monkeypatch.setattr(query, "read_rows", during_gap)
+    for program in (chores, app(memory, PAIR)):
+        with pytest.raises(IndexIncomplete, match="can lack"):
+            await program.find("i", prefix=(7,))
 
 
 async def test_index_entries_for_an_own_put_hide_no_gap(memory: KV) -> None:

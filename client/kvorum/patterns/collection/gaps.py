@@ -2,11 +2,10 @@
 
 Version 0.12.0 writes them without a trace, but it maintains every index. The first search therefore
 adds a *witness*, an index on the first field, in which each later gap has an entry. Searches then
-share one check of all records. From then on, they read only the witness.
+share one check of all records. From then on, the node reads the witness with each page.
 """
 
 import asyncio
-import math
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -20,6 +19,7 @@ from kvorum.errors import (
     Conflict,
     DeadlineExceeded,
     DecodeError,
+    IndexIncomplete,
     IndexRequired,
     InvalidArgument,
     KvorumError,
@@ -57,12 +57,11 @@ class Gaps:
         self._key = f"{catalog.key}:check:{rule.name}"
         self._witness = version.witness(rule.name)
         self.is_checked = bool(self._witness and self._witness.is_checked)
+        self.witnesses = self._ranges() if self.is_checked else []
+        """The selections in which the node must look for a gap."""
 
-    async def look(self) -> set[float]:
-        """Raise if the checked witness has a gap. Return the revisions of the reads."""
-        await enter_event_loop()
-        ranges = await asyncio.gather(*map(self._look_in, self._ranges()))
-        return {one if one > 0 else math.inf for revisions in ranges for one in revisions}
+    def found(self) -> IndexIncomplete:
+        return self._rule.incomplete(f"can lack {_RECORDS}")
 
     def _ranges(self) -> list[dict[str, str]]:
         """The first fields of the search, and the class in which 0.12.0 can have stored them."""
@@ -76,24 +75,8 @@ class Gaps:
                 for first in stored_parts(bound)[:1]:
                     bounds[side] = TYPED + first + suffix
                     other = "s" if first[0] == "d" and not kind else other
-        return [bounds, {"prefix": TYPED + other}] if bounds and other else [bounds]
-
-    async def _look_in(self, bounds: dict[str, Any]) -> list[int]:
-        read = partial(self._kv.list, index=self._rule.index + WITNESS, keys_only=True, **bounds)
-        cursor, revisions, left = None, list[int](), self._deadline.left
-        while cursor or not revisions:
-            page = await read(limit=limits.MAX_PAGE_RECORDS, cursor=cursor, timeout=left())
-            if not all(self._rule.entries_in(one.index_entries) for one in page):
-                raise self._rule.incomplete(f"can lack {_RECORDS}")
-            revisions.append(page.revision)
-            cursor = None if page.complete else page.cursor
-        return revisions
-
-    async def try_look(self) -> set[float]:
-        """Like `look`, for a version that may be outdated."""
-        with suppress(KvorumError):
-            return await self.look()
-        return {math.inf}
+        ranges = [bounds, {"prefix": TYPED + other}] if bounds and other else [bounds]
+        return [{"index": self._rule.index + WITNESS, **one} for one in ranges]
 
     async def check(self, revision: int) -> bool:
         """Return True if the catalog has changed, and False if this revision had no gap.
@@ -119,7 +102,7 @@ class Gaps:
             raise rule.incomplete(problem, "repeat the search, or ") from error
         except PermissionDenied:  # A role can cover only some of the records.
             pass
-        raise rule.incomplete(f"can lack {_RECORDS}")
+        raise self.found()
 
     async def _in_turn(self) -> bool:
         """Searches pile up while they wait, so only the first one of a process polls the store."""

@@ -4,8 +4,6 @@ Rule of this file: a page counts only if, at its revision, the index was complet
 definition by which the bounds were encoded. The store therefore returns the catalog with each page.
 """
 
-import asyncio
-import math
 from collections.abc import Callable
 from datetime import datetime
 from functools import partial
@@ -156,41 +154,32 @@ async def _read(
 ) -> tuple[Rows, Version]:
     """Read a page, and the version of the catalog at its revision, usually in one call.
 
-    Raises if the page can lack a gap. An index has no earlier revisions. So the witness is read at
-    the same time. If that gives another revision, it must have no gap before and after the page.
+    Raises if the page can lack a gap.
     """
-    looked: Version | None = None
     read = partial(read_rows, catalog.kv, companion=catalog.key, **options)
     while True:
         try:
             known, selection, gaps = plan_for(catalog.version or Version())
         except (IndexIncomplete, InvalidArgument):  # Only a fresh version may refuse a search.
             known, selection, gaps = plan_for(await catalog.read(deadline))
+        witnesses = gaps.witnesses if gaps else []
         try:
-            if gaps and gaps.is_checked and looked is not known:
-                await enter_event_loop()
-                reading = read(timeout=deadline.left(), **selection)
-                early, rows = await asyncio.gather(gaps.try_look(), reading)
-            else:
-                early, rows = {math.inf}, await read(timeout=deadline.left(), **selection)
+            rows = await read(timeout=deadline.left(), witnesses=witnesses, **selection)
         except InvalidArgument:  # A cursor can belong to the bounds of a newer version.
             if plan_for(await catalog.read(deadline))[1] == selection:
                 raise
             continue
         if (version := catalog.adopt(rows.companion())) is not known:
-            early, (_, needed, gaps) = {math.inf}, plan_for(version)
-            if needed != selection:
+            _, needed, gaps = plan_for(version)
+            if needed != selection or (gaps and gaps.is_checked and gaps.witnesses != witnesses):
                 continue
-        if not gaps or early == {rows.revision}:
-            return rows, version
-        await enter_event_loop()
-        if gaps.is_checked:
-            has_looked = looked is version or max(early) <= rows.revision
-            if await gaps.look() == {rows.revision} or has_looked:
-                return rows, version
-            looked = version
-        elif not await gaps.check(rows.revision):
-            return rows, version
+        if gaps and not gaps.is_checked:
+            await enter_event_loop()
+            if await gaps.check(rows.revision):
+                continue
+        elif gaps and rows.has_gap:
+            raise gaps.found()
+        return rows, version
 
 
 def _check_fit(rule: Rule, given: Arguments, found: Rows, *, checks_all: bool) -> None:

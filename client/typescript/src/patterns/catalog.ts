@@ -156,16 +156,11 @@ export class Catalog<T> {
     return definition.mayHaveGaps && maySelectNull(definition, selected);
   }
 
-  /** Whether the witness of the index has all of its gaps. */
-  isChecked(index: string): boolean {
-    return Boolean(this.rules.get(index)!.witness?.isChecked);
-  }
-
-  /** Throws if the checked witness has a gap. Returns the revisions of the reads. */
-  async lookForGaps(index: string, selected: Selection): Promise<bigint[]> {
-    const pages = await this.gaps(index).inWitness(this.rules.get(index)!.witness!, selected);
-    if (pages.some(({ hasGaps }) => hasGaps)) throw gapError(index, "can lack");
-    return pages.map(({ revision }) => revision);
+  /** Returns where the node must look for a gap. Undefined if the search needs no checked witness. */
+  witnesses(index: string, selected: Selection) {
+    const { witness } = this.rules.get(index)!;
+    if (!(witness?.isChecked && this.maySelectGap(index, selected))) return undefined;
+    return this.gaps(index).inWitness(witness, selected);
   }
 
   /**
@@ -358,7 +353,7 @@ export class Catalog<T> {
 
 export const catalogKey = (collection: string) => utf8(`collection:${collection}`);
 
-const gapError = (index: string, problem: string, otherWay = "") =>
+export const gapError = (index: string, problem: string, otherWay = "") =>
   new Error(
     `the index "${index}" ${problem} records with null in a later field: ${otherWay}call ` +
       "Python's reindex",

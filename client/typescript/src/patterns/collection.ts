@@ -43,7 +43,7 @@ import {
   type Transaction,
   untilCommitted,
 } from "../transaction.js";
-import { Catalog, CatalogChanged, catalogKey } from "./catalog.js";
+import { Catalog, CatalogChanged, catalogKey, gapError } from "./catalog.js";
 import { checkOwn, checkReserved, isOwn, RESERVED } from "./collection-names.js";
 import { type FieldIndex, hasNull, type Index, type Indexes } from "./index-definitions.js";
 import {
@@ -415,7 +415,6 @@ export class Collection<T> {
     checkSearch(wanted);
     const companionKey = catalogKey(this.name);
     const end = performance.now() + CHECK_MS;
-    let looked: bigint | undefined;
     for (;;) {
       let index;
       try {
@@ -424,13 +423,9 @@ export class Collection<T> {
         // A search is refused only because of a version that it has read itself.
         index = (await kv.limited(() => this.readCatalog())).select(name, wanted);
       }
-      const [before, known] = [this.catalog, this.catalog.revision];
-      // An index has no earlier revisions. So its witness is read at the same time, and if that
-      // gives another revision, it must have no gap both before and after the page.
-      const looks = before.maySelectGap(name, index) && before.isChecked(name) && looked !== known;
-      const look = looks ? before.lookForGaps(name, index).catch(() => undefined) : undefined;
+      const [witnesses, known] = [this.catalog.witnesses(name, index), this.catalog.revision];
       const selection = { ...index, distinct: !index.value, companionKey };
-      const page = await kv.list({ index: selection, ...options }).catch(explainOldNode);
+      const page = await kv.list({ index: selection, witnesses, ...options }).catch(explainOldNode);
       const record = page.companion ?? oldNode();
       if (!record.revision) await kv.limited(() => this.readCatalog());
       else if (record.revision !== this.catalog.revision) {
@@ -442,18 +437,12 @@ export class Collection<T> {
       if (page.revision < 0 ? revision !== known : revision > page.revision) continue;
       const isCurrent = isDeepStrictEqual(index, this.catalog.select(name, wanted));
       if (!isCurrent) continue;
-      const [found, early] = [
-        [page, index] as const,
-        look && revision === known ? await kv.limited(() => look) : undefined,
-      ];
-      const isAtPage = (one: bigint) => one > 0n && one === page.revision;
-      if (!catalog.maySelectGap(name, index) || early?.every(isAtPage)) return found;
-      if (catalog.isChecked(name)) {
-        const wasBefore = early?.every((one) => one > 0n && one <= page.revision);
-        const late = await kv.limited(() => catalog.lookForGaps(name, index));
-        if (late.every(isAtPage) || wasBefore || looked === revision) return found;
-        looked = revision;
-      } else if (!(await kv.limited(() => catalog.checkGaps(name, page.revision, end)))) {
+      const [found, needed] = [[page, index] as const, catalog.witnesses(name, index)];
+      if (!catalog.maySelectGap(name, index)) return found;
+      if (!needed) {
+        if (!(await kv.limited(() => catalog.checkGaps(name, page.revision, end)))) return found;
+      } else if (isDeepStrictEqual(needed, witnesses)) {
+        if (page.hasGap) throw gapError(name, "can lack");
         return found;
       }
     }

@@ -25,8 +25,8 @@ export class Gaps {
     this.index = `${collection}:${name}`;
   }
 
-  /** Looks for a gap whose first field is selected. Returns the result of each page. */
-  async inWitness(witness: Definition, { value, range }: Selection) {
+  /** Returns the parts of the witness that can have a gap whose first field is selected. */
+  inWitness(witness: Definition, { value, range }: Selection) {
     const firstOf = (bound: Buffer) => (bound[0] === 0 && partsOf(bound)[0]) || "";
     const [low, high] = [firstOf(value ?? range!.start), firstOf(value ?? range!.end)];
     const ranges = [{ start: utf8(low && `\0${low}`), end: utf8(high && `\0${high}~`) }];
@@ -35,19 +35,7 @@ export class Gaps {
     const isText = type ? type === "integer" : low[0] === "d" || high[0] === "d";
     if ((low || high) && (isText || type === "text"))
       ranges.push(prefixRange(isText ? "\0s" : "\0c"));
-    return (await Promise.all(ranges.map((one) => this.pagesOfWitness(one)))).flat();
-  }
-
-  private async pagesOfWitness(range: Selection["range"]) {
-    const index = { index: this.index + WITNESS, range };
-    const pages = [];
-    for (let pageToken = ""; ; ) {
-      const page = await this.kv.list({ index, pageToken, pageSize: 10_000, keysOnly: true });
-      const hasGaps = this.withoutEntry(page.records).length > 0;
-      pages.push({ hasGaps, revision: page.revision });
-      pageToken = page.nextPageToken;
-      if (hasGaps || !pageToken) return pages;
-    }
+    return ranges.map((one) => ({ index: this.index + WITNESS, range: one }));
   }
 
   /** Returns whether a page of records has a gap, and its cursor. */
