@@ -332,6 +332,15 @@ async def test_no_write_bypasses_the_indexes(example: Path, node: SecuredNode) -
         for call in ("put('checkout', {})", "delete('checkout')"):
             with pytest.raises(Thrown, match="belongs to another pattern"):
                 await ts(f"{collection('flag')}.{call}")
+        for commit, own in {
+            "async (add, change = kv.atomic()) => (add(change), change.commit())": "1",
+            "(add) => kv.transaction(async (txn) => add(txn))": "2",
+        }.items():
+            add = f"((flags) => (change) => flags.deleteFrom(change, id))({collection('flag')})"
+            with pytest.raises(Thrown, match="belongs to another pattern"):
+                await ts(f"void await ({commit})({add})", id="checkout")
+            await ts(f"void await ({commit})({add})", id=own)
+        assert [one.key for one in await kv.list("flag:")] == ["flag:checkout"]
 
 
 async def test_the_entries_show_that_a_number_has_another_class(

@@ -20,12 +20,13 @@ export function isOwn(name: string, record: StoredRecord): boolean {
   return RESERVED.get(name)?.test(`${record.value}`) ? isIndexed() : isRecord(name, record);
 }
 
-/** Throws if a write or a delete would destroy a key of the other pattern. */
-export async function checkOwn(kv: Kvorum, name: string, key: Buffer): Promise<void> {
-  const record = RESERVED.has(name) ? await kv.get(key) : undefined;
+/** Throws if a change would destroy a key of the other pattern. Returns its revision. */
+export async function checkOwn(kv: Kvorum, name: string, key: Buffer): Promise<bigint> {
+  const record = await kv.get(key);
   if (record && !isOwn(name, record)) {
     throw new RangeError(`"${key}" belongs to another pattern: rename the collection "${name}"`);
   }
+  return record?.revision ?? 0n;
 }
 
 /** A collection exists if it has a catalog, or a value that the other pattern does not write. */

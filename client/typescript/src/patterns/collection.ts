@@ -205,7 +205,10 @@ export class Collection<T> {
   }
 
   deleteFrom(change: Change, id: string): void {
-    include(change, this.kv, { operations: [{ delete: { key: this.keyOf(id) } }] });
+    const key = this.keyOf(id);
+    const guard = async (kv: Kvorum) => ({ key, revision: await checkOwn(kv, this.name, key) });
+    const operations = [{ delete: { key } }];
+    include(change, this.kv, RESERVED.has(this.name) ? { operations, guard } : { operations });
   }
 
   /** Reads a record in a transaction. If it changes before the commit, the body runs again. */
