@@ -376,9 +376,11 @@ async def test_an_index_of_an_earlier_release_never_hides_a_nested_float(
     async with both(example, node) as (kv, ts):
         await kv.put("collection:a", {"indexes": {"i": index}})
         await ts(f"{theirs}.put('1', {{a: {{n: 5}}}})")
-        assert [await ts(count, wanted=one) for one in (5, {"prefix": "a"})] == [1, 0]
-        with pytest.raises(Thrown, match=r"float.*reindex"):
-            await ts(count, wanted={"start": 4})
+        assert [await ts(count, wanted=one) for one in ("a", {"prefix": "a"})] == [0, 0]
+        for wanted in (5, 0, {"start": 4}):
+            with pytest.raises(Thrown, match=r"float.*reindex"):
+                await ts(count, wanted=wanted)
+        assert await ts(count.replace("['a.n']", "['a.n'], types: ['integer']"), wanted=5) == 1
         await Collection(kv, "a", indexes={"i": Index("a.n")}).reindex()
         assert await ts(count, wanted={"start": 4}) == 1
 

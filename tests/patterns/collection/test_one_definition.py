@@ -228,13 +228,15 @@ async def test_an_older_index_hides_no_nested_float(
     await memory.put("collection:c", {"indexes": {"i": stored}})
     await app(memory).put_many({n: {"a": {"n": n}} for n in (3, 5)})
     if has_float:
-        await memory.put("c:4", {"a": {"n": 4.5}}, index_entries=[])  # as version 0.12.0 writes it
-    with pytest.raises(IndexIncomplete, match=r"float.*reindex"):
-        await Paginator(memory, index="c:i").page()
+        await memory.put("c:4", {"a": {"n": 5.0}}, index_entries=[])  # as version 0.12.0 writes it
+    for value in (None, encode(5, "i")):
+        with pytest.raises(IndexIncomplete, match=r"float.*reindex"):
+            await Paginator(memory, index="c:i", value=value).page()
+    assert await ids(app(memory, Index("a.n", type=int)), 3) == "3"
     shops = app(memory, Index("a.n"))
-    assert (await ids(shops, 5), await ids(shops, prefix="a")) == ("5", "")
+    assert (await ids(shops, "a"), await ids(shops, prefix="a")) == ("", "")
     if is_large or has_float:
-        for search in ({"start": 4}, {}):
+        for search in ({"value": 5}, {"start": 4}, {}):
             with pytest.raises(IndexIncomplete, match=r"float.*reindex"):
                 await shops.find("i", **search)
         if has_float:
@@ -242,7 +244,7 @@ async def test_an_older_index_hides_no_nested_float(
                 await shops.reindex()
             await shops.delete(4)
         await shops.reindex()
-    assert await ids(shops, start=4) == "5"
+    assert await ids(shops, 5) == await ids(shops, start=4) == "5"
     assert len(await Paginator(memory, index="c:i").page()) == 2
 
 

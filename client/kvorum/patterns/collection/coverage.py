@@ -41,14 +41,16 @@ def problem_of(rule: Rule, bounds: Mapping[str, Any], *, is_count: bool) -> str 
 
 
 def can_select_float(rule: Rule, bounds: Mapping[str, Any]) -> bool:
-    """Whether a nested field that can lack its floats has neither an exact value nor text."""
-    if not rule.stored.omits_floats or bounds.get("value") is not None:
+    """Whether the bounds admit a number in a nested field that can lack its floats, such as 5.0."""
+    if not rule.stored.omits_floats:
         return False
     each = zip(rule.stored.keys, rule.stored.types, (rule.own or rule.stored).types, strict=False)
     untyped = {at for at, (key, *kinds) in enumerate(each) if "." in key and not any(kinds)}
     for side, bound in bounds.items():
-        parts = enumerate(parts_of(bound))
-        untyped -= {at for at, one in parts if side == "prefix" or (one and isinstance(one, str))}
+        for at, one in enumerate(parts_of(bound)):
+            is_other_value = side in ("value", "prefix") and type(one) is not int
+            if is_other_value or (one and isinstance(one, str)):
+                untyped.discard(at)
     return bool(untyped)
 
 

@@ -17,7 +17,7 @@ from kvorum.patterns.collection.bounds import Bounds, in_other_class
 from kvorum.patterns.collection.catalog import Catalog
 from kvorum.patterns.collection.gaps import Gaps
 from kvorum.patterns.collection.rules import Rule
-from kvorum.patterns.collection.values import TYPED, encode, parts_of, time_mismatch
+from kvorum.patterns.collection.values import TYPED, encode, parts_of, stored_parts, time_mismatch
 from kvorum.patterns.collection.versions import Version
 from kvorum.toolkit import Deadline, enter_event_loop
 from kvorum.toolkit._rows import Rows, read_rows
@@ -132,7 +132,9 @@ async def list_index(
         rule, selection = Rule(catalog.schema, name, stored, None), bounds
         if stored.is_wrapped:
             texts = {n: b for n, b in bounds.items() if b and isinstance(b, str) and b[0] != TYPED}
-            if bounds.get("value") is None and coverage.can_select_float(rule, texts):
+            value = bounds.get("value")
+            has_integer = isinstance(value, str) and any(p[0] == "c" for p in stored_parts(value))
+            if (value is None or has_integer) and coverage.can_select_float(rule, texts):
                 raise rule.incomplete(coverage.LACKS_FLOATS)
             converted = Bounds(rule, texts).converted
             selection = bounds | {side: encode(bound, name) for side, bound in converted.items()}

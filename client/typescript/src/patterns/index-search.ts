@@ -110,17 +110,19 @@ export function hasClassesOf(found: Buffer, { value, range }: Selection): boolea
   return bounds.every((one) => !one.length || classesOf(found).startsWith(classesOf(one)));
 }
 
-/** Whether a range can select a float in a nested field, which 0.12.0 has left out of the index. */
+/** Whether a search can select a float such as 5.0 in a nested field, which 0.12.0 has left out. */
 export function maySelectFloat({ json, types }: Definition, wanted: IndexValue | IndexRange) {
-  if (typeOf(wanted) !== "Object") return false;
-  const { start, end, prefix } = wanted as IndexRange;
+  const isRange = typeOf(wanted) === "Object";
+  const { start, end, prefix } = (isRange ? wanted : { prefix: wanted }) as IndexRange;
   const isText = (i: number) => (bound?: IndexValue) => {
     const part = [bound].flat()[i];
     return typeof part === "string" && part !== "";
   };
+  const exact = isRange && !prefix ? [] : [prefix].flat();
   return (json ?? []).some(({ key, mixed }, i) => {
     if (!key.includes(".") || mixed || types[i]) return false;
-    return !(prefix && i < [prefix].flat().length) && ![start, end].some(isText(i));
+    if (i < exact.length) return ["number", "bigint"].includes(typeof exact[i]);
+    return ![start, end].some(isText(i));
   });
 }
 
