@@ -595,7 +595,7 @@ class Collection(Generic[T]):
         the records, which this object may write, and call `reindex` again. Other indexes become
         complete.
 
-        This reads all values, and needs writes the records whose entries differ, page by page.
+        This reads all values, and writes the records whose entries differ, page by page.
         `progress` is awaited after each page. `timeout` applies to each call. Raises `Conflict` if
         another run has begun in the meantime. If a value has another type, or if the function of an
         index fails, the error is raised and names the record, and the new indexes are removed.
