@@ -66,9 +66,10 @@ class Searches:
                 raise InvalidArgument(error.message + rule.contradiction) from None
             stored, is_not_null = rule.stored, rule.own and rule.own.not_null
             may_lack = stored.may_have_gaps and (stored.has_gaps or not is_not_null)
-            last, codec = len(stored.types) - 1, codec_of(catalog.type)
+            last = len(stored.types) - 1
             if not (version.revision and may_lack and coverage.can_select_none(bounds, last)):
                 return version, selection, None
+            codec = codec_of(catalog.type)
             gaps = Gaps(catalog, version, rule, selection, codec=codec, deadline=deadline)
             return version, selection, gaps
 
