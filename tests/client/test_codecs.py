@@ -203,6 +203,9 @@ def test_a_value_that_does_not_fit_is_refused_with_its_key(
     [
         (b"{secret", "json"),
         (b"", "json"),
+        (b"1 2", "json"),
+        (b"{}secret", "json"),
+        (b"\x0c1", "json"),
         (b"NaN", "json"),
         (b"[-Infinity]", "json"),
         (b"\xff", "json"),
@@ -265,6 +268,11 @@ def test_an_error_says_what_is_wrong_and_where() -> None:
     assert reason(b'{"x": 1, "y": 1, "colour": "?"}', Point) == "invalid at `$.colour`"
     assert reason(b"?", Point) == "it is not JSON"
     assert reason(b"[1,?]", "json").startswith("Expecting value: line 1 column 4")
+
+
+@pytest.mark.parametrize("data", [b"[1]", b" [1]", b"[1]\r\n", b"\t[ 1 ] "])
+def test_json_may_have_spaces_around_it(data: bytes) -> None:
+    assert decode_value(data, codec_of("json"), "k") == [1]
 
 
 @pytest.mark.parametrize(

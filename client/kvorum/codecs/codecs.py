@@ -343,6 +343,7 @@ def _to_supported(value: Any) -> Any:
 
 
 _SEQUENCES: Final = (list, tuple)
+_SCALARS: Final = frozenset((str, int, float, bool, type(None)))
 
 
 def _check_keys(value: Any) -> None:
@@ -350,6 +351,8 @@ def _check_keys(value: Any) -> None:
     waiting: list[Iterable[Any]] = [(value,)]
     while waiting:
         for item in waiting.pop():
+            if type(item) in _SCALARS:  # `isinstance` is slow if it fails.
+                continue
             if isinstance(item, dict):
                 for key in item:
                     if not isinstance(key, str):
@@ -390,12 +393,17 @@ def _refuse_constant(name: str) -> NoReturn:
     raise InvalidValue(f"{name} is not JSON")
 
 
-_read_json = json.JSONDecoder(parse_constant=_refuse_constant).decode
+_JSON_DECODER: Final = json.JSONDecoder(parse_constant=_refuse_constant)
 
 
 @_keep_messages
 def _decode_json(data: bytes) -> Any:
-    return _read_json(data.decode())
+    text = data.decode()
+    if text.strip() == text:  # `decode` needs as long for the spaces as for a small value.
+        value, end = _JSON_DECODER.raw_decode(text)
+        if end == len(text):
+            return value
+    return _JSON_DECODER.decode(text)
 
 
 JSON: Final[Codec[Any]] = Codec("json", _encode_json, _decode_json, _ERRORS)
