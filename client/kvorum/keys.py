@@ -10,7 +10,6 @@ access a store.
 """
 
 from datetime import UTC, datetime
-from hashlib import sha256
 from typing import Final
 
 from kvorum import limits
@@ -80,6 +79,8 @@ def below(prefix: str, text: str) -> str:
     except (InvalidArgument, UnicodeEncodeError):
         if not _is_str(text):
             raise
+    from hashlib import sha256  # noqa: PLC0415 - it would slow down `import kvorum` by a tenth
+
     return f"{prefix}%{sha256(text.encode('utf-8', 'surrogatepass')).hexdigest()}"
 
 

@@ -57,8 +57,12 @@ def imported_by(code: str) -> set[str]:
 
 
 def test_importing_kvorum_imports_no_large_library() -> None:
-    large = {"grpc", "google.protobuf", "typer", "rich", "kvorum_node"}
+    large = {"grpc", "google.protobuf", "typer", "rich", "kvorum_node", "hashlib"}
     assert imported_by("import kvorum") & large == set()
+
+
+def test_sessions_for_django_do_not_import_its_models() -> None:
+    assert "django.db" not in imported_by("import kvorum.integrations.django_sessions")
 
 
 def test_a_store_is_used_without_libraries_that_only_some_values_need() -> None:

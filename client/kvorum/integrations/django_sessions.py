@@ -30,7 +30,6 @@ from kvorum.integrations.outage import Outage
 from kvorum.patterns.sessions import RETIRED_SECONDS
 
 try:
-    from django.contrib.auth import SESSION_KEY
     from django.contrib.sessions.backends import cache
     from django.contrib.sessions.backends.base import VALID_KEY_CHARS, UpdateError
     from django.utils.crypto import get_random_string
@@ -105,6 +104,8 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
             raise
 
     def cycle_key(self) -> None:
+        from django.contrib.auth import SESSION_KEY  # noqa: PLC0415 - imports most of Django
+
         if SESSION_KEY in self and (old := self._session_key) is not None:
             self.create()
             if not self._retire(old):
