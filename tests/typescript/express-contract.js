@@ -128,6 +128,10 @@ const OVERLAPS = {
   "two removals": [assign({ token: null }), assign({ passport: {} }), { passport: {}, token: null }],
   "additions": [assign({ a: 1 }), assign({ b: 2 }), { ...LOGIN, a: 1, b: 2 }],
   "one field": [assign({ token: "b" }), assign({ token: "c" }), { ...LOGIN, token: "c" }],
+  "another user": [assign({ passport: { user: "bob" } }), assign({ a: 1 }), { ...LOGIN, a: 1 }],
+  "a change of its own": [assign({ a: 1 }), assign({ token: "c" }), { ...LOGIN, token: "c" }],
+  "a change, without its own": [assign({ token: "b" }), () => {}, { ...LOGIN, token: "b" }],
+  "a removal, with two changes": [assign({ passport: {} }), assign({ token: null, a: 1 }), {}],
 };
 
 for (const [kind, store] of Object.entries(stores)) {

@@ -96,8 +96,8 @@ class Sessions {
       if (written && (seen || session.id === id)) this.seen.set(session, written);
       for (let found; !written && (found = await this.read(id)); ) {
         const merged = merge(decode(seen!.value), own, decode(found.value), this.options.userField);
-        if (!(await this.write(id, merged.session, found))) continue;
-        if (merged.isComplete) this.seen.set(session, { ...seen!, value });
+        if (!(await this.write(id, merged, found))) continue;
+        this.seen.set(session, { ...seen!, value });
         return;
       }
     } catch (error) {
