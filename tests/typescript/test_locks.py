@@ -80,6 +80,16 @@ async def test_a_holder_renews_its_lock_and_learns_of_its_loss(
             await running
 
 
+async def test_a_nested_run_does_not_block_the_lock(example: Path, node: SecuredNode) -> None:
+    inner = "new Lock(kv, 'a', {ttlMs: 2000}).run(() => 1)"
+    async with both(example, node) as (kv, ts), asyncio.timeout(DEADLINE_SECONDS):
+        with pytest.raises(Thrown, match="not reentrant"):
+            await ts(f"new Lock(kv, 'a').run(() => new Lock(kv, 'b').run(() => {inner}))")
+        # The work may start a call that it does not await.
+        assert await ts(f"(await new Lock(kv, 'a').run(() => [{inner}]))[0]") == 1
+        assert not await kv.list("lock:")
+
+
 WORKER = """(async () => {
     const lock = new Lock(kv, 'a', {ttlMs: 2000}), outcomes = new Set();
     while (!globalThis.isDone) {

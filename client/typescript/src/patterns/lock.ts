@@ -2,6 +2,7 @@
 //
 // Each caller has a record that expires. An attempt writes it, and lists the keys of all callers.
 // The first caller holds the lock, and each other one watches the record before its own.
+import { AsyncLocalStorage } from "node:async_hooks";
 import { randomBytes } from "node:crypto";
 import { hostname } from "node:os";
 import { CALL, callable, checkClient, nonNegative, type OptionsOf, options } from "../arguments.js";
@@ -32,6 +33,23 @@ const MAX_CALLERS = 1_000;
 const MAX_ATTEMPTS = 5;
 /** A watch usually reports an expiry within this time, but can be minutes late. */
 const EXPIRY_GRACE_MS = 500;
+const DEFAULT_TTL_MS = 30_000;
+
+/** The calls of `run` whose work has led to the present code. `signal` is that of their `Held`. */
+const runs = new AsyncLocalStorage<{ id: string; signal: AbortSignal }[]>();
+let running = 0;
+
+const outerRuns = () => (runs.getStore() ?? []).filter(({ signal }) => !signal.aborted);
+
+async function runWork<T>(id: string, held: Held, work: (held: Held) => T) {
+  running++;
+  try {
+    return await runs.run([...outerRuns(), { id, signal: held.signal }], work, held);
+  } finally {
+    // Before Node.js 24, an enabled storage slows down every promise of the process.
+    if (--running === 0) runs.disable();
+  }
+}
 
 /** A lock that a caller has acquired. Its fields and functions can be destructured. */
 export interface Held {
@@ -47,6 +65,7 @@ export interface Held {
 
 export class Lock {
   private readonly prefix: string;
+  private readonly id: string;
   private readonly options: LockOptions;
 
   constructor(
@@ -56,6 +75,7 @@ export class Lock {
   ) {
     checkClient(kv);
     this.prefix = `lock:${escapePart(name)}:`;
+    this.id = `${kv.namespace}/${this.prefix}`;
     this.options = LOCK(given);
   }
 
@@ -71,7 +91,7 @@ export class Lock {
       throw clientError("LOCK_TIMEOUT", `${what} was not free in ${this.options.waitMs} ms`);
     let isReleased: Promise<boolean> | undefined;
     const release = () => (isReleased ??= held.release());
-    const [outcome] = await Promise.allSettled([(async () => work({ ...held, release }))()]);
+    const [outcome] = await Promise.allSettled([runWork(this.id, { ...held, release }, work)]);
     const cause = outcome.status === "rejected" ? outcome.reason : undefined;
     if (!(await release())) {
       throw Object.assign(clientError("LOCK_LOST", `${what} was lost during its work`), { cause });
@@ -84,11 +104,11 @@ export class Lock {
   async acquire(...rest: Rest<OptionsOf<typeof ACQUIRE>>): Promise<Held | undefined> {
     const { signal } = ACQUIRE(...rest);
     const {
-      ttlMs = 30_000,
+      ttlMs = DEFAULT_TTL_MS,
       waitMs = Infinity,
       owner = `${hostname()}:${process.pid}`,
     } = this.options;
-    const { kv } = this;
+    const [{ kv }, outer] = [this, outerRuns().find(({ id }) => id === this.id)];
     await kv.ready({ signal });
     kv.checkPattern(this.name.replace(/[%:\0]/g, "_"));
     const token = randomBytes(8).toString("hex");
@@ -106,6 +126,11 @@ export class Lock {
           stop.abort();
         };
         if (waitMs <= MAX_TIMER_MS) timer = setTimeout(giveUp, waitMs);
+        else if (outer && waitMs === Infinity) {
+          // The work may only have started this call, without awaiting it, so it gets some time.
+          const refuse = () => outer.signal.aborted || stop.abort(nested(this.name));
+          timer = setTimeout(refuse, Math.min(ttlMs, DEFAULT_TTL_MS));
+        }
         while (ahead) {
           await this.waitFor(ahead, revision, following(stop.signal, lease.signal));
           stop.signal.throwIfAborted();
@@ -185,4 +210,11 @@ export class Lock {
       waiting.abort();
     }
   }
+}
+
+function nested(name: string): TypeError {
+  return new TypeError(
+    `the work of the lock ${JSON.stringify(name)} waits for the same lock, which is not ` +
+      "reentrant: pass `held` to the inner function, or give waitMs if the work does not await it",
+  );
 }
