@@ -109,7 +109,10 @@ async def test_a_session_can_be_ended_but_not_written(web: httpx.AsyncClient, me
         ("sessions::1:django.contrib.sessions.cachek3v9x0q7m2n8b5c1z4l6j0h9g8f7d6s5", True),
         ("sessions:session:Zq3-Xk9_Lm2Vb7Rt5Yw1Nc8Hd4Jf6Gs0PaUeIoTy-Kx", True),
         ("expiring:sessions:Zq3-Xk9_Lm2Vb7Rt5Yw1Nc8Hd4Jf6Gs0", True),
+        ("sessions:shop:Zq3-Xk9_Lm2Vb7Rt5Yw1Nc8Hd4Jf6Gs0PaUeIoTy-Kx", True),
+        ("expiring:admin-sessions:3f1c2b9e-7a44-4c0e-9d53-0a1b2c3d4e5f", True),
         ("chat:session:3f1c2b9e-7a44-4c0e-9d53-0a1b2c3d4e5f", False),
+        ("article:how-to-build-a-replicated-key-value-store-1", False),
     ],
 )
 async def test_a_logout_of_django_flask_or_express_is_not_undone(

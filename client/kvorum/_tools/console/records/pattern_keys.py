@@ -20,8 +20,8 @@ _RULES: Final = [
 ]
 _LOGIN: Final = re.compile(
     r":django\.contrib\.sessions\."
-    r"|:session:[\w-]{43}$"  # Flask-Session
-    r"|^expiring:sessions:[\w-]{32}$",  # express-session
+    r"|session.*:[\w-]{43}$"  # Flask-Session, also with its own SESSION_KEY_PREFIX
+    r"|^expiring:[^:]*session[^:]*:[\w-]{32,}$",  # express-session, also with UUIDs from `genid`
     re.ASCII,
 )
 
