@@ -199,6 +199,11 @@ def test_clear_deletes_one_prefix(cache: KvorumCache) -> None:
     assert shared_store("memory:").exists("order:1")
 
 
+def test_the_prefix_none_is_the_default() -> None:
+    cache_at().set("a", 1)
+    assert cache_at(prefix=None).get("a") == 1
+
+
 def test_wrong_options_are_errors() -> None:
     with pytest.raises(InvalidArgument, match=r"OPTIONS.*ignore_exc"):
         cache_at(ignore_exc=True)

@@ -537,6 +537,7 @@ def with_schedule(**schedule: Any) -> dict[str, Any]:
     ("target", "params", "expected"),
     [
         ("/srv/a", {}, {}),
+        ("/srv/a", {"OPTIONS": {"prefix": None}}, {}),
         ("memory:", {}, {"W001": "another process"}),
         ("redis://localhost", {}, {"E001": "redis"}),
         ("/srv/a", {"OPTIONS": {"namespace": "b"}}, {"E002": "unknown key 'namespace'"}),
