@@ -18,7 +18,7 @@ class NamespaceList:
 
     def __init__(self) -> None:
         self.overview: Overview | None = None
-        """The last answer. None before the first one, and below feature level 5."""
+        """The last answer. None before the first one."""
         self.error: KvorumError | None = None
         """Why the last attempt has failed."""
 
