@@ -14,6 +14,7 @@ from typer.testing import CliRunner, Result
 
 from kvorum._tools.cli.app import app
 from kvorum._tools.cli.commands import app_for
+from kvorum.namespaces import Overview
 
 # The runner would convert all commands for each invocation, which takes longer than most commands.
 typer.testing._get_command = cache(typer.testing._get_command)
@@ -61,6 +62,9 @@ class AdminStub:
     def install(self, monkeypatch: pytest.MonkeyPatch) -> Self:
         monkeypatch.setattr("kvorum._tools.admin.cluster.ClusterAdmin", self._connect)
         return self
+
+    async def overview(self, address: str) -> Overview:
+        return Overview(namespaces=(), nodes=(), moves_paused=False)
 
     def _connect(self, addresses: tuple[str, ...]) -> nullcontext[Self]:
         self.addresses = addresses

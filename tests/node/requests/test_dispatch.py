@@ -184,13 +184,15 @@ async def test_a_follower_answers_stale_reads_without_the_leader() -> None:
         written = commands.entry(1, commands.transaction(commands.put(b"k", b"old")))
         n1.hear(append(1, "0@0", [replace(written, term=Term(1))], commit=1))
         await eventually(lambda: n1.group.machine.applied == 1)
-        calls = [get_with(call, one) for call, one in enumerate(ALL_CONSISTENCIES)]
-        replies = await ask(Dispatcher(n1.group), *calls, Call(id=3, list=ListRequest()))
-        assert replies[2].get.record.value == b"old"
-        assert {type(error_of(replies[call])) for call in (0, 1, 3)} == {NotLeader}
-        stale = ListRequest(consistency=STALE)
-        listed = await ask_one(Dispatcher(n1.group), Call(list=stale))
+        dispatcher = Dispatcher(n1.group)
+        strong = get_with(0, LINEARIZABLE), get_with(1, LEASE), Call(id=2, list=ListRequest())
+        waiting = [asyncio.create_task(ask_one(dispatcher, call)) for call in strong]
+        assert (await ask_one(dispatcher, get_with(3, STALE))).get.record.value == b"old"
+        listed = await ask_one(dispatcher, Call(list=ListRequest(consistency=STALE)))
         assert [record.key for record in listed.list.records] == [b"k"]
+        n1.hear(append(2, "1@1", sender=3))  # The first leader has never answered.
+        for reply in await asyncio.gather(*waiting):
+            assert type(error_of(reply)) is NotLeader
 
 
 async def test_a_stale_read_uses_the_applied_log_time(

@@ -11,13 +11,12 @@ import subprocess
 import termios
 from collections.abc import Callable
 from io import StringIO
-from typing import Any, Self
+from typing import Any
 
 import pytest
 from rich.console import Console
 
 from kvorum import NoNodeReachable
-from kvorum._tools.admin import cluster as admin_module
 from kvorum._tools.admin.cluster import Status, Survey
 from kvorum._tools.cli.nodes import top as top_module
 from kvorum._tools.local_cluster.processes import free_ports
@@ -27,7 +26,7 @@ from kvorum._tools.monitoring.readings import HistogramPair, Reading, read
 from kvorum.errors import KvorumError, PermissionDenied
 from kvorumpb.v1 import cluster_pb2
 from kvorumpb.v1.cluster_pb2 import Latencies
-from tests.support.command_line import Ran, kvorum, rest_of_terminal
+from tests.support.command_line import AdminStub, Ran, kvorum, rest_of_terminal
 from tests.support.eventually import DEADLINE_SECONDS
 from tools.support.shell import command
 
@@ -254,7 +253,7 @@ def test_a_frame_is_shown_if_no_node_answers() -> None:
 # The command.
 
 
-class FakeAdmin:
+class FakeAdmin(AdminStub):
     """Returns the given surveys one after the other, and then repeats the last one."""
 
     def __init__(self) -> None:
@@ -262,15 +261,6 @@ class FakeAdmin:
         self.asked = self.sampled = 0
         self.samples: dict[str, list[cluster_pb2.Traffic] | KvorumError] = {}
         self.before_answer: Callable[[int], None] = lambda _: None
-
-    def __call__(self, addresses: tuple[str, ...]) -> Self:
-        return self
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        pass
 
     async def survey(self, *, timeout: float, namespace: str) -> Survey:
         assert not namespace
@@ -293,8 +283,7 @@ def admin(monkeypatch: pytest.MonkeyPatch) -> FakeAdmin:
         survey(leading(uptime_ms=1_000 * second, reads=100 * second), status(2), DEAD)
         for second in range(1, 9)
     ]
-    monkeypatch.setattr(admin_module, "ClusterAdmin", fake)
-    return fake
+    return fake.install(monkeypatch)
 
 
 def top(*arguments: str) -> Ran:
