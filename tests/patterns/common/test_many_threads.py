@@ -1,5 +1,6 @@
 """Many threads use one object of each pattern. Its methods run in all of them at once."""
 
+import signal
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -64,6 +65,35 @@ def test_usual_calls_stay_in_the_calling_thread(sync_kv: SyncKV) -> None:
     assert len(patterns.Paginator(sync_kv, "user:", type=codec).page()) == 1
     patterns.NearCache(sync_kv, "near:").put("near:1", 1, type=codec)
     assert threads == {threading.get_ident()}
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="needs pthread_kill")
+def test_put_many_does_not_swallow_the_error_of_a_signal_handler(sync_kv: SyncKV) -> None:
+    """The soft time limit of Celery is such an error."""
+
+    class TimeLimitError(Exception):
+        pass
+
+    caller, is_handled = threading.get_ident(), threading.Event()
+
+    def on_signal(*_: object) -> None:
+        is_handled.set()
+        raise TimeLimitError
+
+    def age_of(user: dict[str, int]) -> int:
+        if user["age"] == 2 and not is_handled.is_set():
+            signal.pthread_kill(caller, signal.SIGUSR1)
+            is_handled.wait(60)
+        return user["age"]
+
+    users = patterns.Collection(sync_kv, "user", indexes={"age": patterns.Index(age_of)})
+    users.put(0, {"age": 0})
+    before = signal.signal(signal.SIGUSR1, on_signal)
+    try:
+        with pytest.raises(TimeLimitError):
+            users.put_many({n: {"age": n} for n in range(3)})
+    finally:
+        signal.signal(signal.SIGUSR1, before)
 
 
 def test_a_collection_whose_catalog_changes(sync_kv: SyncKV) -> None:

@@ -45,6 +45,7 @@ async def write_group(
 ) -> None:
     """Write a group in one transaction, or else raise the error of its first refused record."""
     if len(group) > 1:
+        await enter_event_loop()  # In the caller, the error of a signal handler would be caught.
         try:
             await together(group)
         except Exception as error:
