@@ -110,6 +110,26 @@ with ThreadPoolExecutor(len(names)) as threads:
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("first", ["flags", "indexes", "Index"])
+def test_a_package_is_imported_before_its_modules(first: str) -> None:
+    """Python locks a module before its package, and another thread would lock them in reverse."""
+    code = f"""
+import sys
+from kvorum._base.protocol import lazy_names
+begun = []
+sys.addaudithook(lambda event, arguments: event == "import" and begun.append(arguments[0]))
+import_module = lazy_names.import_module
+lazy_names.import_module = lambda name, package: (
+    begun.append(package + name) or import_module(name, package)
+)
+from kvorum.patterns import {first}
+own = [name for name in begun if name.startswith("kvorum.patterns.collection")]
+assert own[0] == "kvorum.patterns.collection", own[0]
+"""
+    subprocess.run([sys.executable, "-c", code], check=True)
+
+
 def test_translating_errors_does_without_grpc() -> None:
     assert "grpc" not in imported_by("import kvorum._base.protocol.status")
 

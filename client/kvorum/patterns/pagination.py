@@ -15,8 +15,7 @@ from kvorum.codecs import Codec, Typed, ValueType, codec_of
 from kvorum.entry import Page
 from kvorum.errors import DecodeError, InvalidArgument, PermissionDenied
 from kvorum.kv import KV
-from kvorum.patterns.collection.catalog import Catalog, catalog_named
-from kvorum.patterns.collection.query import list_index
+from kvorum.patterns.collection import catalog, query
 from kvorum.toolkit import Deadline, check_limit, check_store
 
 T = TypeVar("T")
@@ -132,7 +131,7 @@ class Paginator(Generic[T]):
         if self._page_size > max_page_size:
             raise InvalidArgument(f"page_size is {page_size}, but max_page_size is {max_page_size}")
         self._snapshot, self._reverse = snapshot, reverse
-        self._catalog: Catalog | None = None
+        self._catalog: catalog.Catalog | None = None
         self._has_catalog = True
         """False once it is known that the user cannot read a catalog for the index."""
         self._codec: Codec[T] = codec_of(kv.value_type if type is None else type)
@@ -165,10 +164,10 @@ class Paginator(Generic[T]):
         }
         name, _, index = str(self._index).partition(keys.SEPARATOR)
         if index and self._has_catalog:
-            self._catalog = self._catalog or await catalog_named(self._kv, name, deadline)
+            self._catalog = self._catalog or await catalog.catalog_named(self._kv, name, deadline)
             if self._catalog is not None:
                 with suppress(DecodeError, PermissionDenied):  # The list raises its own again.
-                    return await list_index(self._catalog, index, bounds, deadline, options)
+                    return await query.list_index(self._catalog, index, bounds, deadline, options)
         page: Page[T] = await self._kv.list(**bounds, **options, timeout=deadline.left())
         self._has_catalog = False
         return page

@@ -2,6 +2,9 @@
 
 The package repeats the imports under `if TYPE_CHECKING`, for type checkers and the API reference.
 It hides `__getattr__` from them, because they would accept any name.
+
+A module must import the package of another pattern before a module of this package. Python locks
+the module first, which conflicts with a thread that imports the package at the same time.
 """
 
 import sys
@@ -31,6 +34,7 @@ def lazy_names(
         if name not in homes:
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
         with _importing:
+            import_module(".".join(homes[name].split(".")[:2]), package)  # The package comes first.
             members[name] = getattr(import_module(homes[name], package), name)
         return members[name]
 
