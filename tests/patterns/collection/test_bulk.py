@@ -1,5 +1,6 @@
 """`put_many` and `delete_all`: errors, pages, and records that change during the call."""
 
+import asyncio
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 from unittest.mock import patch
@@ -10,6 +11,7 @@ from kvorum import KV, Conflict, IndexEntry, InvalidArgument, OutcomeUnknown, Un
 from kvorum.atomic import Atomic
 from kvorum.patterns import Collection, Index, Unique
 from kvorum.patterns.collection import bulk
+from kvorumpb.v1.kv_pb2 import Call, Reply
 
 
 @pytest.fixture
@@ -123,3 +125,24 @@ async def test_a_changed_record_is_deleted_only_if_it_still_matches(
         ):
             await users.delete_all("n", 2)
     assert [entry.key for entry in await memory.list("user:")] == ["user:moved"]
+
+
+@pytest.mark.parametrize("name", ["counter", "user"])
+async def test_the_reads_that_records_need_are_concurrent(memory: KV, name: str) -> None:
+    """Each needs one if the name is reserved, or while a unique index of another program is new."""
+    new = {"n": {"fields": ["n"], "json": [{"key": "n"}], "unique": True, "complete": False}}
+    building = {"indexes": new, "reindexing": {"indexes": new}}
+    await memory.put(f"collection:{name}", building if name == "user" else {})
+    records = Collection[Any](memory, name)
+    await records.put(9, {"n": 9})
+    carry, order = memory._backend.call, list[str]()
+
+    async def call(call: Call, *, timeout_seconds: float) -> Reply:
+        order.append("write" if call.HasField("txn") else "read")
+        await asyncio.sleep(0)
+        order.append("sent")
+        return await carry(call, timeout_seconds=timeout_seconds)
+
+    with patch.object(memory._backend, "call", call):
+        assert await records.put_many({n: {"n": n} for n in range(3)}) == 3
+    assert order[:3] == ["read"] * 3

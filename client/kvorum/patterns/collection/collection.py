@@ -289,7 +289,6 @@ class Collection(Generic[T]):
         async def put_all(group: builtins.list[Value]) -> None:
             atomic, deadline, revisions = self._kv.atomic(), Deadline.of(self._kv, timeout), set()
             for value in group:
-                await self._records.require_own(value.key, timeout)
                 version, computed = await self._catalog.prepare(value, deadline)
                 entries = self._schema.entries_of(computed)
                 atomic.put(value.key, value.data, ttl=ttl, index_entries=entries, type="bytes")
@@ -303,7 +302,10 @@ class Collection(Generic[T]):
         count, values = 0, prepared(source, encode, lambda one: len(one.data))
         async with aclosing(bulk.in_groups(values)) as groups:
             async for group in groups:
-                await bulk.write_group(group, put_all, put)
+                if self._schema.is_reserved or (self._catalog.version or Version()).building:
+                    await bulk.run_all(map(put, group))  # Each record can need its own read.
+                else:
+                    await bulk.write_group(group, put_all, put)
                 count += len(group)
         return count
 
@@ -528,10 +530,8 @@ class Collection(Generic[T]):
                 yield self._decode(stored)
             return
         if index is None:
-            schema, codec = self._schema, codec_of(self._type)
-            pages = scan_rows(
-                self._kv, None, prefix=schema.prefix, limit=page_size, reverse=reverse
-            )
+            kv, schema, codec = self._kv, self._schema, codec_of(self._type)
+            pages = scan_rows(kv, None, prefix=schema.prefix, limit=page_size, reverse=reverse)
             async with aclosing(pages):
                 async for rows in pages:
                     for entry in rows.records(codec, schema, schema.is_record):
@@ -634,9 +634,8 @@ class Collection(Generic[T]):
         return f"<Collection {self._schema.name!r}, indexes: {', '.join(self._schema.indexes)}>"
 
     def _value(self, key: str, value: T) -> Value:
-        return Value(
-            key, encode_value(value, codec_of(self._type), key), codec_of(self._type), value
-        )
+        codec = codec_of(self._type)
+        return Value(key, encode_value(value, codec, key), codec, value)
 
     async def _with_fields(
         self, update: Update, fields: Mapping[str, Any], deadline: Deadline
