@@ -90,6 +90,24 @@ test("requests that only read their session share the stream", async (context) =
   assert.ok(mock.callCount() < 100, `${mock.callCount()} RPCs`);
 });
 
+for (const [name, changes, most] of [["only save", false, 1], ["change one field", true, 3]]) {
+  test(`concurrent requests that ${name} need few calls`, async (context) => {
+    await set("page", { cookie: cookieOf(2 * HOUR), user: "ann", last: -1 });
+    const loaded = await Promise.all(Array.from({ length: 40 }, () => get("page")));
+    await kv.touch(keyOf("page").toString(), HOUR);
+    const spies = ["get", "txn"].map((method) => context.mock.method(kv, method).mock);
+    loaded.forEach((data, i) => {
+      data.cookie.expires = new Date(Date.now() + 2 * HOUR + i);
+      if (changes) data.last = i;
+    });
+    await Promise.all(loaded.map((data) => set("page", data)));
+    const calls = spies[0].callCount() + spies[1].callCount();
+    assert.ok(calls <= most * loaded.length, `${calls} calls`);
+    assert.equal((await get("page")).last >= 0, changes);
+    assert.equal(await hoursLeft("page"), 2);
+  });
+}
+
 test("a touch that overlaps a logout does not restore the session", async () => {
   for (let i = 0; i < 60; i++) {
     await set("ending", { cookie: cookieOf(HOUR), user: "ann" });

@@ -11,6 +11,7 @@ import type { Kvorum } from "./client.js";
 import { below, checkName, sha256, toJson, utf8 } from "./encoding.js";
 import { hasReason } from "./errors.js";
 import { entriesOf } from "./patterns/sessions.js";
+import { inTurn } from "./patterns/turns.js";
 import { type Cookie, fieldAt, merge, type Session } from "./session-merge.js";
 
 type Callback = (error: unknown, session?: Session) => void;
@@ -94,12 +95,11 @@ class Sessions {
       const written = await this.write(id, own, seen);
       // The session object of a request has an `id`, and can be saved again.
       if (written && (seen || session.id === id)) this.seen.set(session, written);
-      for (let found; !written && (found = await this.read(id)); ) {
-        const merged = merge(decode(seen!.value), own, decode(found.value), this.options.userField);
-        if (!(await this.write(id, merged, found))) continue;
-        this.seen.set(session, { ...seen!, value });
-        return;
-      }
+      if (written) return;
+      // The requests of one page would otherwise conflict again, until each has won once.
+      const waiting = this.kv.within({ timeoutMs: this.kv.timeoutMs });
+      await inTurn(waiting, `${this.keysOf(id)[0]}`, () => this.writeMerged(own, seen!));
+      this.seen.set(session, { ...seen!, value });
     } catch (error) {
       // A full store still accepts a deletion, so that users can log out.
       if (!isFull(error) || !isLogout(session)) throw error;
@@ -155,6 +155,14 @@ class Sessions {
     return record && (life || !user) ? { ...record, id, user: user ?? "" } : undefined;
   }
 
+  /** Writes nothing if the session has ended. */
+  private async writeMerged(own: Session, { id, value }: Seen): Promise<void> {
+    for (let found; (found = await this.read(id)); ) {
+      const merged = merge(decode(value), own, decode(found.value), this.options.userField);
+      if (await this.write(id, merged, found)) return;
+    }
+  }
+
   /** Returns undefined if the session has changed or ended since it was `seen`. */
   private async write(id: string, session: Session, seen?: Seen): Promise<Seen | undefined> {
     const [key, life, data] = this.keysOf(id);
@@ -171,14 +179,20 @@ class Sessions {
         { put: { key: data, value: toJson({}), ttlMs } },
       ];
     };
+    // With `resave`, each request saves. A touch keeps the revision, so they do not conflict.
+    const isSame = seen?.user === user && contentOf(decode(seen.value)) === contentOf(session);
+    const save = isSame
+      ? { touch: { key, ttlMs } }
+      : { put: { key, value, ttlMs, metadata: utf8(user) } };
     const { succeeded, revision } = await this.kv.txn({
       checks: [
         ...(seen ? [{ key, revision: seen.revision }] : []),
         ...(seen?.user ? [{ key: life, exists: true }] : []),
       ],
-      operations: [{ put: { key, value, ttlMs, metadata: utf8(user) } }, ...login()],
+      operations: [save, ...login()],
     });
-    return succeeded ? { id, value, revision, user } : undefined;
+    if (!succeeded) return undefined;
+    return isSame ? seen : { id, value, revision, user };
   }
 
   private userOf(session: Session): string {
@@ -209,6 +223,11 @@ function encode(session: Session): Buffer {
 
 function decode(value: Buffer): Session {
   return JSON.parse(value.toString());
+}
+
+/** The session without the time of its cookie, which `get` takes from the expiry of the record. */
+function contentOf({ cookie, ...fields }: Session): string {
+  return JSON.stringify([{ ...cookie, expires: !!cookie?.expires }, fields]);
 }
 
 function isFull(error: unknown): boolean {
