@@ -120,3 +120,16 @@ async def test_checks_answer_in_an_outage(example: Path, three_nodes: LocalClust
         await FeatureFlags(kv).turn_off("a")
         for ts in (early, late):
             await until(ts, f"!{check}")
+
+
+async def test_a_context_can_be_the_model_of_a_database(example: Path, node: SecuredNode) -> None:
+    async with both(example, node) as (_, ts):
+        await ts(OPEN)
+        await ts("flags.set('some', {users: ['ann'], where: {team: [42]}})")
+        for context in (
+            "{team: 42n}",
+            "new (class { #team = 42; get team() { return this.#team; } })()",
+            "new (class { get userId() { return 'ann'; } })()",
+        ):
+            assert await ts(f"flags.isEnabled('some', {context})") is True, context
+        assert await ts("flags.isEnabled('some', {team: 43n})") is False

@@ -124,16 +124,19 @@ function checkRules({ percentage, salt, users, where, variants, weights }: Flag)
 
 /** Like `evaluate`. The context can also name the user as in Python, with `user_id`. */
 export function decide(flag: Flag, context?: Context) {
-  const { user_id, ...attributes } = context ?? {};
-  const hasUser = context != null && ("userId" in context || "user_id" in context);
+  const given = context ?? {};
+  const hasUser = "userId" in given || "user_id" in given;
   const isSplit = flag.percentage % 100 !== 0 || Object.keys(flag.variants).length > 1;
   if (!hasUser && flag.enabled && (isSplit || flag.users.length || flag.where.user_id)) {
-    const isId = (name: string) => NAMES_OF_IDS.test(name) && attributes[name] != null;
-    const other = Object.keys(attributes).find((name) => isId(name) && !flag.where[name]);
+    const isId = (name: string) => NAMES_OF_IDS.test(name) && given[name] != null;
+    const other = Object.keys(given).find((name) => isId(name) && !flag.where[name]);
     if (other)
       throw new TypeError(`the context has "${other}", but the flag needs the ID as userId`);
   }
-  return evaluate(flag, (attributes.userId ?? user_id) as UserId, attributes);
+  // A copy with `...` would lack the getters of a class, such as the fields of a database's model.
+  const names = Object.keys(flag.where).filter((name) => name !== "user_id");
+  const attributes = Object.fromEntries(names.map((name) => [name, given[name]]));
+  return evaluate(flag, (given.userId ?? given.user_id) as UserId, attributes);
 }
 
 /** Decides for a user. The result is an object, and thus always truthy: test its `enabled`. */
@@ -169,7 +172,8 @@ function textOf(user: unknown): string {
 
 function hasOneOf(attribute: Context[string], values: Scalar[]): boolean {
   const isList = Array.isArray(attribute) || attribute instanceof Set;
-  return (isList ? [...attribute] : [attribute]).some((element) => values.includes(element));
+  const elements = isList ? [...attribute] : [attribute];
+  return elements.some((one) => values.includes(typeof one === "bigint" ? Number(one) : one));
 }
 
 function variantAt({ variants, weights }: Flag, point: number): string | undefined {
