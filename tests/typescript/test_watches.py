@@ -148,3 +148,16 @@ async def test_a_node_without_a_replica_leads_to_one(
                     assert await take(ts, 1, ".value") == [key]
         finally:
             await kv.namespaces.drop("single")
+
+
+async def test_many_watches_share_a_signal_without_a_warning(
+    example: Path, node: SecuredNode
+) -> None:
+    async with both(example, node) as (_, ts):
+        warnings = await ts("""(async () => {
+            const [{ signal }, names] = [new AbortController(), []];
+            process.on("warning", ({ name }) => names.push(name));
+            for (let i = 0; i < 12; i++) await kv.watch({ key: "a", signal }).begin();
+            return names;
+        })()""")
+    assert warnings == []

@@ -1,4 +1,5 @@
 // Joins AbortSignals. `AbortSignal.any` of Node.js 20 never frees what a lasting signal has joined.
+import { setMaxListeners } from "node:events";
 import { aborted, KvorumError } from "./errors.js";
 
 /** Returns a controller that aborts with any of the signals. Abort it to remove its listeners. */
@@ -10,6 +11,8 @@ export function following(...signals: (AbortSignal | undefined)[]): AbortControl
     const abort = () =>
       controller.abort(signal.reason instanceof KvorumError ? signal.reason : aborted(signal));
     if (signal.aborted) abort();
+    // Many locks and watches can share a signal, which would warn of a leak from the eleventh on.
+    if (signal instanceof EventTarget) setMaxListeners(0, signal);
     signal.addEventListener("abort", abort);
     const forget = () => signal.removeEventListener("abort", abort);
     if (own.aborted) forget();
