@@ -156,3 +156,27 @@ async def test_the_express_application(node: SecuredNode, site: Path) -> None:
     assert [status for status, _ in json.loads(ended.stdout)] == [200, 503, 503, 503]
     errors = [line for line in ended.stderr.splitlines() if "ECONNREFUSED" in line]
     assert [line for line in errors if "earlier call" not in line] == [errors[0]]
+
+
+RETURNING = """
+const server = app.listen(0, "127.0.0.1", async () => {
+  const headers = { "last-event-id": "999999", connection: "close" };
+  const response = await fetch(`http://127.0.0.1:${server.address().port}/sales`, { headers });
+  process.stdout.write(await response.text());
+  server.close();
+  kv.close();
+});
+"""
+
+
+async def test_an_unknown_revision_of_a_browser_is_replaced(node: SecuredNode, site: Path) -> None:
+    """Without a new ID, each reconnection would fail in the same way."""
+    (site / "returning.js").write_text(SHOP + RETURNING)
+    ended = await run(
+        site,
+        "node returning.js",
+        KVORUM_TARGET=f"localhost:{node.address.rpartition(':')[2]}",
+        KVORUM_TLS_CA=str(node.certificates.tls().ca),
+        KVORUM_TOKEN=node.tokens["administrator"],
+    )
+    assert re.fullmatch(r"id: \d{1,3}\nevent: reload\ndata:\n\n", ended.stdout)
