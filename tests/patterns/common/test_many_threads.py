@@ -6,9 +6,11 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from itertools import count
 from typing import Any, TypeVar
 
 import pytest
+from pydantic import BaseModel, model_validator
 
 from kvorum import Conflict, SyncKV, SyncTransaction, UniqueViolation
 from kvorum.codecs import JSON, Codec
@@ -94,6 +96,45 @@ def test_put_many_does_not_swallow_the_error_of_a_signal_handler(sync_kv: SyncKV
             users.put_many({n: {"age": n} for n in range(3)})
     finally:
         signal.signal(signal.SIGUSR1, before)
+
+
+@pytest.mark.parametrize("where", ["index function", "validator"])
+def test_a_write_does_not_swallow_a_time_limit_in_the_code_of_the_user(
+    sync_kv: SyncKV, where: str
+) -> None:
+    """Each call of this code fails in turn, as if a signal handler had interrupted it."""
+
+    class TimeLimitError(Exception):
+        pass
+
+    calls_left = -1
+
+    def interruptible(value: Any) -> Any:
+        nonlocal calls_left
+        calls_left -= 1
+        if calls_left == 0:
+            raise TimeLimitError
+        return value
+
+    class User(BaseModel):
+        age: int = 0
+        check = model_validator(mode="before")(interruptible)
+
+    user = User(age=1)
+    for call in count(1):
+        if where == "validator":
+            index, kind, value = patterns.Index("age"), User, user
+        else:
+            index = patterns.Index(lambda one: interruptible(one["age"]))
+            kind, value = None, user.model_dump()
+        users = patterns.Collection(sync_kv, f"user{call}", type=kind, indexes={"age": index})
+        calls_left = call
+        with suppress(TimeLimitError):
+            users.put(1, value)
+            users.update(1, lambda old: old)
+            break
+    assert calls_left > 0
+    assert call > 2
 
 
 def test_a_collection_whose_catalog_changes(sync_kv: SyncKV) -> None:

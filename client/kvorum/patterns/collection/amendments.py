@@ -6,6 +6,7 @@ writers, so two programs never undo each other's amendments.
 
 from contextlib import suppress
 from dataclasses import replace
+from typing import Any
 
 from kvorum.codecs import JSON, decode_value
 from kvorum.errors import IndexRequired
@@ -14,6 +15,7 @@ from kvorum.patterns.collection.indexes import IndexedValue, field_of, values_of
 from kvorum.patterns.collection.model_fields import plain
 from kvorum.patterns.collection.rules import Rule, Value, entry_set
 from kvorum.patterns.collection.values import PLAIN, has_none
+from kvorum.patterns.shared.recurrence import occurs_again
 
 
 def for_model(rules: list[Rule]) -> dict[Rule, Definition]:
@@ -89,11 +91,18 @@ def _fills(rule: Rule, at: int, value: Value) -> bool:
             return False
         rule.probed.add(at)
         document = {key: one for key, one in document.items() if key != source.key}
-    try:
+
+    def read_field() -> Any:
         record = decode_value(JSON.encode(document), value.codec, value.key)
-        read = field_of(record, (rule.given.fields or ())[at])
-    except Exception:  # noqa: BLE001 - a validator can fail in any way without the key
-        return False
+        return field_of(record, (rule.given.fields or ())[at])
+
+    try:
+        read = read_field()
+    except Exception as error:
+        if occurs_again(error, read_field):  # A validator can fail in any way without the key.
+            return False
+        rule.probed.discard(at)
+        raise
     if rule.model[at].has_factory and not isinstance(read, list | set | frozenset):
         return False  # Each read would generate another value.
     default = field_of(document, source.key, source.defaults)

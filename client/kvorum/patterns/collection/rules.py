@@ -17,6 +17,7 @@ from kvorum.patterns.collection.definitions import REQUIRED, Definition, Source,
 from kvorum.patterns.collection.indexes import IndexedValue, Schema, field_of, is_hidden, values_of
 from kvorum.patterns.collection.values import encode, has_none
 from kvorum.patterns.collection.versions import WITNESS
+from kvorum.patterns.shared.recurrence import occurs_again
 
 _SCALARS: Final = frozenset((str, int, bool, float, type(None)))
 
@@ -201,12 +202,18 @@ class Rule:
         computed = self._checked(value.given, values, kept)
         if self.model and not self.may_differ:
             return computed  # The codec of a model has already compared the fields.
-        try:
+
+        def is_read_back() -> bool:
             again = self._values(value.decoded, value.codec)
-            if again == values or entry_set(self._encode(again)) == entry_set(computed):
+            return again == values or entry_set(self._encode(again)) == entry_set(computed)
+
+        try:
+            if is_read_back():
                 return computed
-        except Exception:  # noqa: BLE001 - an update then fails too, and loses nothing
-            return computed
+        except Exception as error:
+            if occurs_again(error, is_read_back):  # An update then fails too, and loses nothing.
+                return computed
+            raise
         raise InvalidArgument(
             f"{value.key!r} would have other entries in the index {self.name!r} after it is read "
             "back: pass the model as the type of the collection, or let a function compute the "

@@ -2,6 +2,7 @@
 
     arguments.py      checks the types of arguments
     mistakes.py       warns of a call that is probably a mistake
+    recurrence.py     tells the error of a user's code from that of a signal handler
     read_only.py      the data of a session, which caches and flags treat as a plain dict
     leases.py         a record that exists as long as its holder renews it
     releasing.py      gives a lease back, in the background if the store does not answer
