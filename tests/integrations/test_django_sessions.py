@@ -120,6 +120,23 @@ def test_a_login_that_cannot_be_saved_fails() -> None:
 
 
 @pytest.mark.usefixtures("ignoring_errors")
+def test_the_time_limit_of_a_signal_handler_logs_nobody_out() -> None:
+    browser = logged_in()
+    with patch.object(SyncKV, "get", side_effect=TimeoutError):
+        assert browser.get("/whoami").status_code == 500
+    with patch("pickle.loads", side_effect=[TimeoutError, {}]):
+        assert browser.get("/whoami").status_code == 500
+    assert browser.get("/whoami").content == b"ann"
+
+
+@pytest.mark.usefixtures("ignoring_errors")
+def test_a_session_that_cannot_be_unpickled_has_ended() -> None:
+    session = SessionStore(stored_session())
+    with patch("pickle.loads", side_effect=ModuleNotFoundError):
+        assert (session.load(), session.session_key) == ({}, None)
+
+
+@pytest.mark.usefixtures("ignoring_errors")
 def test_a_missing_permission_logs_nobody_out() -> None:
     browser = logged_in()
     with patch.object(SyncKV, "get", side_effect=PermissionDenied("no")):

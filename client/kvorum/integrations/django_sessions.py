@@ -157,15 +157,15 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
         return bool(self._cache.replace(key, data, ttl))
 
     def _read(self) -> Any:
-        try:
-            if isinstance(self._cache, KvorumCache):
-                data, self._loaded = self._cache._load_session(self.cache_key)  # noqa: SLF001 - only for this engine
-            else:
+        if isinstance(self._cache, KvorumCache):
+            data, self._loaded = self._cache._load_session(self.cache_key)  # noqa: SLF001 - only for this engine
+        else:
+            try:
                 data = self._cache.get(self.cache_key)
-        except KvorumError:
-            raise
-        except Exception:  # noqa: BLE001 - a pickle that cannot be loaded can raise any error
-            data = None
+            except KvorumError:
+                raise
+            except Exception:  # noqa: BLE001 - like Django: a backend can raise any error for a key
+                data = None
         if data is None:
             self._ended_key, self._session_key = self._session_key, None
             return {}
