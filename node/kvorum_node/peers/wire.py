@@ -199,7 +199,7 @@ def encode_header(header: Header, hello: pb.PeerHello) -> pb.SnapshotMessage:
             recipient=header.recipient,
             transfer=header.transfer,
             continues=header.continues,
-            polls=header.polls,
+            polls=bool(header.transfer),  # Followers of the previous release require it.
         )
     )
 
@@ -217,7 +217,6 @@ def decode_header(wire: pb.SnapshotHeader) -> Header:
         files_bytes=wire.files_bytes,
         transfer=wire.transfer,
         continues=wire.continues,
-        polls=wire.polls,
     )
 
 

@@ -12,7 +12,7 @@ from kvorum_node.group.snapshots.stream import Chunk, SnapshotFailed
 class JoinedStreams:
     """The chunks of consecutive streams. Their checksums show whether they fit together."""
 
-    def __init__(self, wait_seconds: float, stalled_seconds: float | None = None) -> None:
+    def __init__(self, wait_seconds: float, stalled_seconds: float) -> None:
         """The reader gets SnapshotFailed if no chunk arrives for `wait_seconds`.
 
         A stream ends if the reader takes no chunk for `stalled_seconds`.
@@ -24,7 +24,7 @@ class JoinedStreams:
         self._stalled_seconds = stalled_seconds
         self._wait_seconds = wait_seconds
         self._queue = asyncio.Queue[Chunk](maxsize=1)
-        self._copying: asyncio.Task[bool] | None = None
+        self._copying: asyncio.Task[None] | None = None
 
     def __aiter__(self) -> Self:
         return self
@@ -36,11 +36,8 @@ class JoinedStreams:
         except TimeoutError:
             raise SnapshotFailed(f"nothing has arrived for {self._wait_seconds:g} s") from None
 
-    async def append(self, chunks: AsyncIterator[Chunk], reader: asyncio.Task[None]) -> bool:
-        """Pass on chunks until the reader or the stream ends, or another stream begins.
-
-        Returns whether this stream had the last chunk.
-        """
+    async def append(self, chunks: AsyncIterator[Chunk], reader: asyncio.Task[None]) -> None:
+        """Pass on chunks until the reader or the stream ends, or another stream begins."""
         if self._copying is not None:
             self._copying.cancel()  # the sender can notice a broken connection before this node
         copying = self._copying = asyncio.create_task(self._copy(chunks))
@@ -48,9 +45,10 @@ class JoinedStreams:
             await asyncio.wait((copying, reader), return_when=asyncio.FIRST_COMPLETED)
         finally:
             await cancel_tasks(copying)
-        return not copying.cancelled() and copying.result()
+        if not copying.cancelled():
+            copying.result()
 
-    async def _copy(self, chunks: AsyncIterator[Chunk]) -> bool:
+    async def _copy(self, chunks: AsyncIterator[Chunk]) -> None:
         with suppress(TimeoutError):
             async for chunk in chunks:
                 async with asyncio.timeout(self._stalled_seconds):
@@ -58,5 +56,4 @@ class JoinedStreams:
                 self.offset += len(chunk.data)
                 if chunk.last:
                     self.is_complete = True
-                    return True
-        return False
+                    return

@@ -36,9 +36,6 @@ class Header:
     continues: bool = False
     """Whether the chunks follow those that the recipient has from earlier streams."""
 
-    polls: bool = False
-    """Whether the recipient should answer with its progress while it reads the files."""
-
 
 @dataclass(frozen=True, slots=True)
 class Chunk:
@@ -65,7 +62,7 @@ class Incomplete:
     """The size of the data that the recipient has."""
 
     reading: Reading | None = None
-    """Present if the recipient has all chunks, and the header has `polls`."""
+    """Present if the recipient has all chunks."""
 
 
 class SnapshotFailed(Exception):
