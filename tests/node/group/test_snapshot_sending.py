@@ -388,7 +388,9 @@ async def test_a_transfer_whose_log_is_given_up_is_stopped_with_one_warning(
         obstacle = n1.group.stalled.obstacle(N3)
     assert obstacle is not None
     assert obstacle.cause is Cause.LOG_GIVEN_UP
-    [warning] = [one.getMessage() for one in caplog.records if one.levelname == "WARNING"]
+    warnings = [one.getMessage() for one in caplog.records if one.levelname == "WARNING"]
+    # Only in a test does a leader have its state in memory, and so no files to send.
+    [warning] = [one for one in warnings if "the state is in memory" not in one]
     assert "n3 cannot catch up" in warning
     assert text in warning
     assert remedy in warning
