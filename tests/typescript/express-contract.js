@@ -170,6 +170,38 @@ for (const [kind, store] of Object.entries(stores)) {
   }
 }
 
+// `save` returns no promise, so many programs go on before it has ended.
+const SEQUENCES = {
+  "takes back a login": [{}, assign(LOGIN), (data) => void delete data.passport, { token: "a" }],
+  "replaces a token": [LOGIN, assign({ token: null }), assign({ token: "b" }), { ...LOGIN, token: "b" }],
+  "restores a token": [LOGIN, assign({ token: "b" }), assign({ token: "a" }), LOGIN],
+};
+
+for (const [kind, store] of Object.entries(stores)) {
+  for (const [name, [before, first, second, expected]] of Object.entries(SEQUENCES)) {
+    test(`${kind}: a request ${name} without waiting for its own save`, async (context) => {
+      const visit = await browserOf(context, { store, resave: false });
+      const id = await visit(assign({ token: "a", ...before }));
+      await visit((data) => {
+        first(data);
+        data.save();
+        second(data);
+        if (kind === "plain") data.save(); // express-session then only touches the session.
+      });
+      const { cookie, ...fields } = await promisify(store.get)(id);
+      await promisify(store.destroy)(id);
+      assert.deepEqual(fields, expected);
+    });
+  }
+
+  test(`${kind}: two saves of a new session do not undo its end`, async () => {
+    const data = new session.Session({ sessionID: "brief" }, { cookie: cookieOf(HOUR), ...LOGIN });
+    const [set, destroy] = [store.set, store.destroy].map(promisify);
+    await Promise.all([set("brief", data), set("brief", data), destroy("brief")]);
+    assert.equal(await get("brief"), undefined);
+  });
+}
+
 test("destroyAll ends a login from before userField, and one with a slow request", async (context) => {
   const { userField: store } = stores;
   await set("earlier", { cookie: cookieOf(HOUR), ...LOGIN });

@@ -52,14 +52,16 @@ export function expressStore<Store extends object>(
     },
     get: (id: string, done: Callback) => answer(sessions.get(id), done),
     set: (id: string, session: Session, done?: Callback) => answer(sessions.set(id, session), done),
-    touch: (id: string, { cookie }: Session, done?: Callback) =>
-      answer(sessions.touch(id, cookie), done),
+    touch: (id: string, session: Session, done?: Callback) =>
+      answer(sessions.touch(id, session), done),
     destroy: (id: string, done?: Callback) => answer(sessions.destroy(id), done),
   });
 }
 
 class Sessions {
   readonly seen = new WeakMap<Session, Seen>();
+  /** The last save of a request, until it ends. Many programs do not wait for `session.save`. */
+  private readonly saving = new WeakMap<Session, Promise<void>>();
   private readonly options: Required<ExpressStoreOptions>;
 
   constructor(
@@ -89,26 +91,23 @@ class Sessions {
   }
 
   async set(id: string, session: Session): Promise<void> {
-    const [value, known] = [encode(session), this.seen.get(session)];
-    const [own, seen] = [decode(value), known?.id === id ? known : undefined];
+    const [value, earlier] = [encode(session), this.saving.get(session)];
+    const save = () => this.save(id, session, value);
+    // The earlier save of this request would otherwise look like the change of another one.
+    const saving = earlier ? earlier.then(save, save) : save();
+    if (this.seen.has(session) || session.id === id) this.saving.set(session, saving);
     try {
-      const written = await this.write(id, own, seen);
-      // The session object of a request has an `id`, and can be saved again.
-      if (written && (seen || session.id === id)) this.seen.set(session, written);
-      if (written) return;
-      // The requests of one page would otherwise conflict again, until each has won once.
-      const waiting = this.kv.within({ timeoutMs: this.kv.timeoutMs });
-      await inTurn(waiting, `${this.keysOf(id)[0]}`, () => this.writeMerged(own, seen!));
-      this.seen.set(session, { ...seen!, value });
-    } catch (error) {
-      // A full store still accepts a deletion, so that users can log out.
-      if (!isFull(error) || !isLogout(session)) throw error;
-      await this.destroy(id);
+      await saving;
+    } finally {
+      if (this.saving.get(session) === saving) this.saving.delete(session);
     }
   }
 
   /** Restarts the time of a session. It never restores a session, and never changes its fields. */
-  async touch(id: string, cookie: Cookie): Promise<void> {
+  async touch(id: string, session: Session): Promise<void> {
+    const [{ cookie }, saving] = [session, this.saving.get(session)];
+    // The response waits for the touch, so the next request finds what this one has saved.
+    if (saving) await Promise.allSettled([saving]);
     const ttlMs = this.ttl(cookie);
     const touches = this.keysOf(id).map((key) => ({ touch: { key, ttlMs } }));
     try {
@@ -153,6 +152,26 @@ class Sessions {
     );
     const user = this.options.userField && record?.metadata.toString();
     return record && (life || !user) ? { ...record, id, user: user ?? "" } : undefined;
+  }
+
+  /** `value` is what the session was when the request asked to save it. */
+  private async save(id: string, session: Session, value: Buffer): Promise<void> {
+    const known = this.seen.get(session);
+    const [own, seen] = [decode(value), known?.id === id ? known : undefined];
+    try {
+      const written = await this.write(id, own, seen);
+      // The session object of a request has an `id`, and can be saved again.
+      if (written && (seen || session.id === id)) this.seen.set(session, written);
+      if (written) return;
+      // The requests of one page would otherwise conflict again, until each has won once.
+      const waiting = this.kv.within({ timeoutMs: this.kv.timeoutMs });
+      await inTurn(waiting, `${this.keysOf(id)[0]}`, () => this.writeMerged(own, seen!));
+      this.seen.set(session, { ...seen!, value });
+    } catch (error) {
+      // A full store still accepts a deletion, so that users can log out.
+      if (!isFull(error) || !isLogout(own)) throw error;
+      await this.destroy(id);
+    }
   }
 
   /** Writes nothing if the session has ended. */
