@@ -111,6 +111,30 @@ with ThreadPoolExecutor(len(names)) as threads:
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(sys.platform == "win32", reason="needs fork")
+def test_a_forked_process_does_not_wait_for_the_import_of_another_pattern() -> None:
+    code = """
+import os, signal, sys, threading
+from kvorum import patterns
+is_importing = threading.Event()
+def stop(event, arguments):
+    if event == "import" and arguments[0].startswith("kvorum.patterns.queue."):
+        is_importing.set()
+        threading.Event().wait()
+patterns.Paginator
+sys.addaudithook(stop)
+threading.Thread(target=lambda: patterns.Queue, daemon=True).start()
+assert is_importing.wait(60)
+if os.fork() == 0:
+    signal.alarm(20)
+    patterns.Counter
+    os._exit(0)
+assert os.wait()[1] == 0
+"""
+    subprocess.run([sys.executable, "-c", code], check=True)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("first", ["flags", "indexes", "Index"])
 def test_a_package_is_imported_before_its_modules(first: str) -> None:
     """Python locks a module before its package, and another thread would lock them in reverse."""

@@ -13,8 +13,11 @@ from importlib import import_module
 from threading import RLock
 from typing import Any, Final
 
-_importing: Final = RLock()
-"""If two threads enter a package at different modules, Python gives one an incomplete module."""
+from kvorum._base.platform.process_stamp import PerProcess
+
+_importing: Final = PerProcess(RLock)
+"""If two threads enter a package at different modules, Python gives one an incomplete module.
+Each process has its own lock, because a fork does not copy the thread that would release it."""
 
 
 def lazy_names(
@@ -33,7 +36,7 @@ def lazy_names(
             return import_module(f".{name}", package)
         if name not in homes:
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
-        with _importing:
+        with _importing.get():
             import_module(".".join(homes[name].split(".")[:2]), package)  # The package comes first.
             members[name] = getattr(import_module(homes[name], package), name)
         return members[name]
