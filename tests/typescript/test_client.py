@@ -189,12 +189,14 @@ async def test_a_burst_waits_in_the_client(example: Path, node: SecuredNode) -> 
     async def hold(_: Any) -> None:
         await answering.wait()
 
-    attempt = f"{ADD}.then(() => 'done', (error) => error.mayBeApplied ? 'sent' : error.reason)"
-    burst = f"Promise.all(Array.from({{length: 100}}, () => {attempt}))"
+    # The keys differ, because a retry that waits for an earlier write gives its place to another.
+    attempt = """kv.put(`a:${n}`, n)
+        .then(() => 'done', (error) => error.mayBeApplied ? 'sent' : error.reason)"""
+    burst = f"Promise.all(Array.from({{length: 100}}, (_, n) => {attempt}))"
     async with behind_proxy(example, node, hold, timeoutMs=5000) as ts:
         assert await ts(burst) == ["sent"] * 64 + ["RESOURCE_EXHAUSTED"] * 36
         answering.set()
-        assert await ts(attempt) == "done"
+        assert await ts(attempt, n=0) == "done"
 
 
 async def test_the_circuit_breaker_refuses_calls_until_its_probe_is_answered(
