@@ -202,6 +202,19 @@ for (const [kind, store] of Object.entries(stores)) {
   });
 }
 
+for (const [kind, store] of Object.entries(stores)) {
+  for (const hours of [720, 1]) {
+    test(`${kind}: a slow request that only reads keeps a new maxAge of ${hours} h`, async (context) => {
+      const visit = await browserOf(context, { store, resave: false, cookie: { maxAge: 10 * HOUR } });
+      const id = await visit(assign(LOGIN));
+      await visit(() => visit((data) => void (data.cookie.maxAge = hours * HOUR)));
+      const left = [await hoursLeft(id), await hoursLeft(await visit())];
+      await promisify(store.destroy)(id);
+      assert.deepEqual(left, [hours, hours]);
+    });
+  }
+}
+
 test("destroyAll ends a login from before userField, and one with a slow request", async (context) => {
   const { userField: store } = stores;
   await set("earlier", { cookie: cookieOf(HOUR), ...LOGIN });

@@ -108,14 +108,16 @@ class Sessions {
     const [{ cookie }, saving] = [session, this.saving.get(session)];
     // The response waits for the touch, so the next request finds what this one has saved.
     if (saving) await Promise.allSettled([saving]);
-    const ttlMs = this.ttl(cookie);
+    const [ttlMs, seen] = [this.ttl(cookie), this.seen.get(session)];
+    // express-session does not call `set` if a view has changed only `cookie.maxAge`. Without such
+    // a change, the stored cookie stays, because another request may have changed it.
+    const change = seen && this.ttl(decode(seen.value).cookie) === ttlMs ? {} : { cookie };
     const touches = this.keysOf(id).map((key) => ({ touch: { key, ttlMs } }));
     try {
       for (let found; (found = await this.read(id, touches)); ) {
         const stored = decode(found.value);
-        // express-session does not call `set` if a view has changed only `cookie.maxAge`.
         if (this.ttl(stored.cookie) === ttlMs && this.userOf(stored) === found.user) return;
-        if (await this.write(id, { ...stored, cookie }, found)) return;
+        if (await this.write(id, { ...stored, ...change }, found)) return;
       }
     } catch (error) {
       if (!isFull(error)) throw error; // A full store must not fail the pages that only read.
