@@ -27,6 +27,19 @@ async def test_sessions(example: Path, node: SecuredNode) -> None:
                 await ts(f"{SESSIONS}.{call}", token=token)
 
 
+async def test_an_update_that_returns_its_argument_can_remove_a_field(
+    example: Path, node: SecuredNode
+) -> None:
+    async with both(example, node) as (_, ts):
+        token = await ts(f"{SESSIONS}.create('ann', {{admin: true, theme: 'dark'}})")
+        for change, expected in (
+            ("() => ({page: 2})", {"admin": True, "theme": "dark", "page": 2}),
+            ("(data) => { delete data.admin; return data; }", {"theme": "dark", "page": 2}),
+        ):
+            assert await ts(f"{SESSIONS}.update(token, {change})", token=token)
+            assert await ts(f"(await {SESSIONS}.refresh(token)).data", token=token) == expected
+
+
 async def test_python_ends_a_login_of_express(example: Path, node: SecuredNode) -> None:
     async with both(example, node) as (kv, ts):
         await ts("""(async () => {

@@ -118,15 +118,20 @@ export class SessionStore {
     return this.refreshWith(this.kv.within(...rest), token);
   }
 
-  /** Sets the fields that `change` returns. Returns false if there is no session. */
+  /**
+   * Sets the fields that `change` returns. If it returns its argument, the fields that it has
+   * deleted there are removed. Returns false if there is no session.
+   */
   async update(token: string, change: (data: Data) => Data, ...rest: Rest<CallOptions>) {
     const kv = this.kv.within(...rest);
     callable(change);
     for (let found; (found = await this.read(kv, token)) && found.leftMs > 0; ) {
       const { key, value, revision } = found.data;
       const data = fromJson<Data>(value);
-      const changed = checkData(change({ ...data }), "the function to return the fields to set");
-      const put = { key, value: encode({ ...data, ...changed }), keepTtl: true };
+      const copy = { ...data };
+      const changed = checkData(change(copy), "the function to return the fields to set");
+      const next = changed === copy ? copy : { ...data, ...changed };
+      const put = { key, value: encode(next), keepTtl: true };
       const checks = [...found.checks, { key, revision }];
       if ((await kv.txn({ checks, operations: [{ put }] })).succeeded) return true;
     }
