@@ -1,6 +1,8 @@
 """Transactions that read before they write: the revision at which they read."""
 
 import asyncio
+from itertools import product
+from operator import methodcaller
 
 import pytest
 
@@ -75,3 +77,28 @@ async def test_the_first_of_several_concurrent_reads_determines_the_revision() -
 
     await Attempts(RetryLoop(carry, attempts=1, timeout_seconds=10), JSON).run(body)
     assert asked == [0, 7, 7, 7]
+
+
+@pytest.mark.parametrize("exists", [False, True])
+async def test_keep_ttl_keeps_that_of_an_earlier_write(kv: KV, exists: bool) -> None:
+    """The result is that of the same writes in two commits."""
+
+    async def commit(*writes: methodcaller) -> None:
+        async def body(txn: Transaction) -> None:
+            for write in writes:
+                write(txn)
+
+        await kv.transaction().run(body)
+
+    lease = await kv.leases.grant(4000)
+    choices = [{}, {"ttl": 3000}, {"keep_ttl": True}, {"lease": lease}]
+    earlier = [("put", (1,), options) for options in choices]
+    earlier += [("delete", (), {}), ("add", (), {"ttl": 3000})]
+    for (name, given, options), ttl in product(earlier, [None, 2000]):
+        for key in "ab":
+            await (kv.put(key, 0, ttl=1000) if exists else kv.delete(key))
+            first = methodcaller(name, key, *given, **options)
+            second = methodcaller("put", key, 2, keep_ttl=True, ttl=ttl)
+            for writes in [[first, second]] if key == "a" else [[first], [second]]:
+                await commit(*writes)
+        assert await kv.ttl("a") == pytest.approx(await kv.ttl("b"), abs=400), (first, second)

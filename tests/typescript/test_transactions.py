@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -211,3 +212,18 @@ async def test_no_call_needs_more_round_trips_than_in_python(
             await python()
             theirs = await ts(f"(attempts.length = 0, await {code}, attempts.length)")
             assert count == theirs <= len(sent), code
+
+
+async def test_keep_ttl_keeps_that_of_an_earlier_write(example: Path, node: SecuredNode) -> None:
+    """The result is that of the same writes in two commits."""
+    writes = ["put(key, 1)", "put(key, 1, {ttlMs: 3e6})", "put(key, 1, {keepTtl: true})"]
+    writes += ["delete(key)", "add(key, 1, {ttlMs: 3e6})"]
+    async with both(example, node) as (kv, ts):
+        for write, exists, ttl in product(writes, [False, True], ["undefined", "2e6"]):
+            later = f"put(key, 2, {{keepTtl: true, ttlMs: {ttl}}})"
+            for key in "ab":
+                await (kv.put(key, 0, ttl=1000) if exists else kv.delete(key))
+            await ts(f"kv.transaction((txn) => void txn.{write}.{later})", key="a")
+            for one in (write, later):
+                await ts(f"kv.atomic().{one}.commit()", key="b")
+            assert await kv.ttl("a") == pytest.approx(await kv.ttl("b"), abs=400), (write, later)

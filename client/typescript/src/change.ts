@@ -38,6 +38,12 @@ export const boundsOf = ({ min, max }: OptionsOf<typeof BOUNDS>) => ({
   max: max === undefined ? max : BigInt(max),
 });
 
+/** Returns the fields of a put that replaces this write, and has to keep the TTL after it. */
+function expiryAfter({ put, add }: DeepPartial<Operation>) {
+  if (put) return { keepTtl: put.keepTtl, ttlMs: put.ttlMs };
+  return add ? { ttlMs: add.ttlMs } : { keepTtl: false };
+}
+
 /** Writes that take effect at one revision, or not at all. They need no round trip of their own. */
 export abstract class Change {
   protected readonly checks: DeepPartial<Check>[] = [];
@@ -85,6 +91,7 @@ export abstract class Change {
       if (earlier && !isRepeated && !this.mayReplace(operation)) {
         throw new TypeError(`the transaction has already written "${key}": combine both writes`);
       }
+      if (earlier && operation.put?.keepTtl) Object.assign(operation.put, expiryAfter(earlier));
       return [key ? textOf(key) : operation, { operation, part }] as const;
     });
     for (const [key, write] of writes) this.writes.set(key, write);
