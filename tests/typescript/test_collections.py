@@ -444,3 +444,19 @@ async def test_an_index_of_an_earlier_release_never_hides_null_in_a_later_field(
         await kv.put("a:1", {"n": "1"}, index_entries=[IndexEntry("a:i@witness", "\0s1\0s\0")])
         with pytest.raises(Thrown, match="can lack"):
             await ts(ids, bounds={"prefix": [1]})
+
+
+async def test_a_cursor_can_belong_to_a_newer_catalog(example: Path, node: SecuredNode) -> None:
+    items = "await Collection.open(kv, 'item', {price: {fields: ['price'], unique: false}})"
+    async with both(example, node) as (kv, ts):
+        await ts(f"void (globalThis.earlier = {items})")
+        await Collection(kv, "item").drop_index("price")
+        typed = Collection(kv, "item", indexes={"price": Index("price", type=float)})
+        await typed.reindex()
+        for name in "ab":
+            await typed.put(name, {"price": 5})
+        first = await ts(f"({items}).find('price', 5, {{limit: 1}})")
+        rest = await ts("earlier.find('price', 5, {cursor})", cursor=first["cursor"])
+        assert [one["id"] for one in rest["entries"]] == ["b"]
+        with pytest.raises(Thrown, match="INVALID_PAGE_TOKEN"):
+            await ts("earlier.find('price', 6, {cursor})", cursor=first["cursor"])

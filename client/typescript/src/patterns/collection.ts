@@ -428,7 +428,16 @@ export class Collection<T> {
       }
       const [witnesses, known] = [this.catalog.witnesses(name, index), this.catalog.revision];
       const selection = { ...index, distinct: !index.value, companionKey };
-      const page = await kv.list({ index: selection, witnesses, ...options }).catch(explainOldNode);
+      let page;
+      try {
+        page = await kv.list({ index: selection, witnesses, ...options }).catch(explainOldNode);
+      } catch (error) {
+        // A cursor can belong to the bounds of a newer version.
+        const fresh =
+          hasReason(error, "INVALID_PAGE_TOKEN") && (await kv.limited(() => this.readCatalog()));
+        if (!fresh || isDeepStrictEqual(index, fresh.select(name, wanted))) throw error;
+        continue;
+      }
       const record = page.companion ?? oldNode();
       if (!record.revision) await kv.limited(() => this.readCatalog());
       else if (record.revision !== this.catalog.revision) {
