@@ -108,8 +108,11 @@ async def test_how_a_watch_ends(example: Path, node: SecuredNode) -> None:
         assert (await ts(f"Promise.all([{loop('watch')}, watch.close()])"))[0] == "ended"
         await begin(ts, "{key: 'a'}")
         await kv.namespace("default").namespaces.drop("shop")
-        with pytest.raises(Thrown, match="NAMESPACE_NOT_FOUND"):
+        dropped = r'NAMESPACE_NOT_FOUND.*"shop".*connect again'
+        with pytest.raises(Thrown, match=dropped):
             await take(ts, 1)
+        with pytest.raises(Thrown, match=dropped):
+            await ts("kv.watch({key: 'a', since: 1n}).begin()")
 
 
 async def test_a_watch_cannot_begin_in_an_outage(example: Path) -> None:

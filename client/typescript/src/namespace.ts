@@ -81,7 +81,7 @@ export class Namespace {
   };
 
   /** For a namespace that was dropped, a node knows only the ID in the request, and not the name. */
-  private readonly rethrow = (error: unknown): never => {
+  readonly rethrow = (error: unknown): never => {
     const isDropped = this.info && hasReason(error, "NAMESPACE_NOT_FOUND");
     throw isDropped ? dropped(this.name, error.mayBeApplied) : error;
   };

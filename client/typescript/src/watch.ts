@@ -120,7 +120,7 @@ export class Watch<T = unknown> implements AsyncIterable<KeyChange<T>> {
     } catch (error) {
       const thrown = signal.aborted ? signal.reason : error;
       this.stop.abort();
-      throw thrown;
+      return this.kv.space.rethrow(thrown);
     }
   }
 
@@ -131,7 +131,7 @@ export class Watch<T = unknown> implements AsyncIterable<KeyChange<T>> {
       await this.begin();
       for await (const changes of await this.feed!) yield this.decode(changes);
     } catch (error) {
-      if (!this.closed.signal.aborted) throw error;
+      if (!this.closed.signal.aborted) this.kv.space.rethrow(error);
     } finally {
       this.stop?.abort();
     }
