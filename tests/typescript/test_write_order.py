@@ -264,3 +264,21 @@ async def test_the_order_holds_if_the_cluster_has_forgotten_the_client(
         await ts("(await kv.put('key', 1), kv.space.clientId = Promise.resolve(7n))")
         writes = "Promise.all([kv.put('key', 'x'.repeat(1e5)), kv.delete('key')])"
         assert await ts(f"[(await {writes})[1], await kv.get('key')]") == [True, None]
+
+
+async def test_a_touch_does_not_overtake_a_retried_write(example: Path, node: SecuredNode) -> None:
+    """With partitions, the earlier write has an RPC of its own. Its first attempt is lost."""
+    async with both(example, node, partitions=2) as (kv, ts):
+        await ts("kv.put('a', 0)")
+        for key, earlier in [("a", "kv.touch(key, 1e6)"), ("b", "kv.atomic().add(key).commit()")]:
+            program = """(async () => {
+                const { Channel } = await import("../channel.js"), { attempt } = Channel.prototype;
+                const failure = (await import("../errors.js")).serviceError(14, "an outage");
+                Channel.prototype.attempt = () => {
+                    Channel.prototype.attempt = attempt;
+                    return new Promise((resolve) => setTimeout(resolve, 100, {failure}));
+                };
+                await Promise.all([EARLIER, kv.touch(key, 9e6)]);
+            })()"""
+            await ts(program.replace("EARLIER", earlier), key=key)
+            assert await kv.ttl(key) == pytest.approx(9000, abs=1000), earlier

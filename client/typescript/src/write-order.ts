@@ -22,7 +22,7 @@ type Link = {
   isAlike?: boolean;
 };
 
-/** What a write does to a key: a put, or only adding, touching and counting toward a rate limit. */
+/** What a write does to a key: a put, a touch, or only adding and counting toward a rate limit. */
 type Effect = object | "counts" | "other";
 
 const isSame = (one: Effect, other: Effect) => one !== "other" && isDeepStrictEqual(one, other);
@@ -82,7 +82,7 @@ export class WriteOrder {
     const turn = new Turn();
     for (const step of [...operations, ...otherwise]) {
       const single = step.put ?? step.delete ?? step.add ?? step.touch;
-      const effect = step.put ?? (step.delete ? "other" : "counts");
+      const effect = step.put ?? step.touch ?? (step.delete ? "other" : "counts");
       for (const { key } of single ? [single] : (step.rateLimit?.limits ?? [])) {
         this.join(textOf(key), turn, effect);
       }
