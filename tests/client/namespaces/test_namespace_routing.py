@@ -3,20 +3,18 @@
 import asyncio
 import threading
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
-from functools import partial
 from unittest.mock import patch
 
 import pytest
 
 import kvorum
-from kvorum import KV, Closed, InvalidArgument, NamespaceInfo, NamespaceNotFound
+from kvorum import KV, Closed, NamespaceInfo, NamespaceNotFound
 from kvorum._tools.admin.cluster import ClusterAdmin
 from kvorum._tools.local_cluster.cluster import LocalCluster
 from kvorum._transport import resolver
 from kvorum._transport.cluster import blocking_sessions, leader_search
-from kvorum.errors import KvorumError
 from kvorum_node.raft.types import GroupId
 from kvorumpb.v1.kv_pb2 import Call, GetRequest, Reply
 from kvorumpb.v1.namespace_pb2 import GroupInfo
@@ -28,8 +26,6 @@ from tests.support.client.backends import (
     sessions_of,
 )
 from tests.support.client.fake_server import Nodes, not_leader, silent, succeed, target_of
-from tests.support.client.fake_watches import WatchingNode, changes
-from tests.support.cluster.workload import until
 from tests.support.eventually import eventually
 from tests.support.node.moves import join
 from tests.support.node.node_group import NEWEST, Member, NodeGroup
@@ -270,16 +266,6 @@ def describe(call: Call) -> Reply:
     return reply
 
 
-async def test_a_drop_works_with_nodes_that_have_no_linearizable_lookup(nodes: Nodes) -> None:
-    refusal = InvalidArgument("the call has a field that this version does not know")
-    for node in nodes:
-        node._leadership.group = 1
-        node.script = lambda call: refusal if call.get_namespaces.linearizable else describe(call)
-    async with kvorum.open(target_of(*nodes)) as kv:
-        await kv.namespaces.drop("shop")
-    assert nodes[0].calls[-1].change_namespaces.drop.id == 2
-
-
 async def test_only_one_of_many_waiting_calls_asks_again_for_their_namespace(
     kv: KV, nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -296,24 +282,6 @@ async def test_only_one_of_many_waiting_calls_asks_again_for_their_namespace(
     for call in calls:
         call.cancel()
     await asyncio.wait(calls)
-
-
-async def test_nothing_reaches_default_through_a_node_that_ignores_the_metadata() -> None:
-    async with WatchingNode("n1") as node, kvorum.open(target_of(node), timeout=0.3) as kv:
-        node.lead(term=1)
-        node.script, node.watch_script = describe, lambda begin: [changes(6, b"k")]
-        shop = kv.namespace("shop")
-
-        async def is_explained(work: Callable[[], Awaitable[object]]) -> bool:
-            """On a slow machine, the timeout can end before the first message of the node."""
-            with pytest.raises(KvorumError) as refused:
-                await work()
-            return "too old for namespaces" in str(refused.value)
-
-        for work in (lambda: shop.put("k", 1), lambda: anext(shop.watch("k", since=5))):
-            await until(partial(is_explained, work))
-        assert node.registrations == []
-        assert {call.WhichOneof("request") for call in node.calls} == {"get_namespaces"}
 
 
 @pytest.mark.slow

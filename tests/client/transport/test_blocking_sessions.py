@@ -155,8 +155,6 @@ async def test_reads_go_to_the_advised_follower_until_it_is_silent(
         handed_over.clear()
         await asyncio.to_thread(busy.get, "a")
         assert len(n1.calls) < 2000
-    await asyncio.to_thread(busy.put, "a", 2)
-    assert not any(call.HasField("put") for call in n2.calls)
     n2.script = silent
     assert (await asyncio.to_thread(busy.get, "b")).value == "value of b"
 

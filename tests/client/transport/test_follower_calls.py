@@ -1,12 +1,13 @@
 """The client sends calls to the follower that a busy leader names, and returns to the leader."""
 
 import asyncio
+from functools import partial
 
 import pytest
 
 from kvorum import KV, Closed, InvalidArgument, NoNodeReachable, OutcomeUnknown
 from kvorum._base.network import endpoint
-from kvorum._transport.cluster import advice, patience
+from kvorum._transport.cluster import advice, follower_calls, patience
 from kvorum.errors import ClientForgotten, PermissionDenied
 from kvorumpb.v1.kv_pb2 import Call, Leadership, SessionResponse
 from tests.support.client.backends import backend_of
@@ -43,14 +44,16 @@ def lasting_advice(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.slow
 async def test_a_follower_keeps_its_calls_if_the_leader_is_no_faster(nodes: Nodes, kv: KV) -> None:
     n1, n2, _ = nodes
+    await kv.put("registered", 1)
     await spread(kv, n1, n2)
-    for node, consistency in ((n1, "lease"), (n2, "linearizable")):
+    for_the_leader = partial(kv.put, "k", "x" * follower_calls._MAX_WRITE_BYTES)
+    for node, call in ((n1, for_the_leader), (n2, partial(kv.get, "k"))):
         node.script = silent
-        reading = asyncio.create_task(kv.get("k", consistency=consistency))
+        calling = asyncio.create_task(call())
         await eventually(lambda node=node: node.calls)
         await asyncio.sleep(2 * patience.MIN_PATIENCE_SECONDS)  # a slow answer
         node.answer(node.calls[0])
-        await reading
+        await calling
     assert (len(n1.calls), len(n2.calls)) == (1, 1)
 
 
