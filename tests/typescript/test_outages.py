@@ -145,3 +145,26 @@ async def test_a_cluster_without_the_data_is_refused(
                     await ts(f"(kv.connection.timeoutMs = 3000, kv.{call}{{}}))")
         async with cluster("data"):
             assert await ts("kv.get('paid', {timeoutMs: 60_000})") == 1
+
+
+@pytest.mark.parametrize("has_connected", [False, True])
+async def test_a_longer_timeout_also_applies_to_the_first_call(
+    example: Path, tmp_path: Path, has_connected: bool
+) -> None:
+    """The first call looks up the namespace, and the first write registers the client."""
+    [port] = free_ports(1)
+    config = config_at(tmp_path, port)
+    begin = """void (globalThis.patient = Promise.all([
+        kv.ready(o), kv.ping(o), kv.get('absent', o), kv.put('a', 1, o),
+    ].map((call) => call.then(() => 'done', (error) => error.reason))))"""
+    async with connected(example, addresses=[f"127.0.0.1:{port}"], opening="open") as ts:
+        if has_connected:
+            async with serving(config):
+                await ts("kv.ready()")
+        await ts("kv.connection.timeoutMs = 500")
+        await ts(begin, o={"timeoutMs": 120_000})
+        with pytest.raises(Thrown, match=r"UNAVAILABLE|DEADLINE_EXCEEDED"):
+            await ts("kv.put('b', 1)")
+        await ts("kv.connection.timeoutMs = 60_000")
+        async with serving(config):
+            assert await ts("patient") == ["done"] * 4

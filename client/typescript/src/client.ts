@@ -162,7 +162,8 @@ export class Kvorum {
 
   /** Connects if necessary. Throws if the namespace does not suit a pattern from before that. */
   async ready(...rest: Rest<CallOptions>): Promise<void> {
-    await this.within(...rest).limited(() => this.space.ready());
+    const kv = this.within(...rest);
+    await kv.limited(() => this.space.ready(kv.limits));
   }
 
   /** False until the client has connected. */
@@ -428,7 +429,7 @@ export class Kvorum {
   async ping(...rest: Rest<CallOptions>): Promise<void> {
     const kv = this.within(...rest);
     await kv.limited(async () => {
-      await this.space.ready();
+      await this.space.ready(kv.limits);
       await this.space.probe((method, request) => this.space.call(method, request, kv.limits));
     });
   }

@@ -40,7 +40,7 @@ function notSent(): KvorumError {
 }
 
 /** Whether a call has failed with an error that it would have retried if it had had more time. */
-const isTimeout = (error: unknown): error is KvorumError =>
+export const isTimeout = (error: unknown): error is KvorumError =>
   error instanceof KvorumError && error.retryMs !== undefined;
 
 export type Call = <In, Out>(method: MethodDefinition<In, Out>, request: () => In) => Promise<Out>;

@@ -4,7 +4,7 @@
 // the same name. Other reads compare the ID, and so does the registration that each write needs.
 import { randomBytes } from "node:crypto";
 import type { MethodDefinition } from "@grpc/grpc-js";
-import type { Call, Connection, Way } from "./connection.js";
+import { type Call, type Connection, isTimeout, type Way } from "./connection.js";
 import { clientError, hasReason } from "./errors.js";
 import type { TransactionResult } from "./generated/kvorumpb/v1/command.js";
 import { KVService, ListRequest, type TxnRequest } from "./generated/kvorumpb/v1/kv.js";
@@ -50,9 +50,14 @@ export class Namespace {
     return group && this.name !== "default" ? `@${group.id}` : this.name;
   }
 
-  async ready(): Promise<void> {
+  async ready(limits?: Limits): Promise<void> {
     this.connection.checkOpen();
-    if (!this.info) await (this.lookup ??= this.lookUp().finally(() => (this.lookup = undefined)));
+    if (!this.info) {
+      await this.shared(
+        () => (this.lookup ??= this.lookUp().finally(() => (this.lookup = undefined))),
+        limits,
+      );
+    }
     for (const [name, allowEviction] of this.unchecked) this.checkPattern(name, allowEviction);
     this.unchecked.clear();
   }
@@ -101,7 +106,7 @@ export class Namespace {
     limits?: Limits,
   ): Promise<Out> {
     const work = async () => {
-      await this.ready();
+      await this.ready(limits);
       const partition = this.partitions > 1 ? partitionOf(this.partitions) : 0;
       request.namespace = this.reference(partition);
       const reading = this.call(method, () => request, limits);
@@ -116,7 +121,7 @@ export class Namespace {
     const turn = this.order.begin(request.transaction!);
     const work = async () => {
       try {
-        await this.ready();
+        await this.ready(limits);
         return await this.send(request, turn, limits);
       } catch (error) {
         if (!useHeadroom || !isRefusal(error, "QUOTA_EXCEEDED")) throw error;
@@ -138,8 +143,9 @@ export class Namespace {
     const namespace = this.reference(partition);
     const way: Way = { turn, group: partition === undefined ? undefined : namespace };
     for (;;) {
-      const registration = (this.clientId ??= this.register());
-      const clientId = await registration;
+      let registration: Promise<bigint> | undefined;
+      const register = () => (registration = this.clientId ??= this.register());
+      const clientId = await this.shared(register, limits);
       // The write gets its number when it is first sent, because the cluster limits how many
       // numbers a client has open.
       let sequence = 0n;
@@ -161,6 +167,16 @@ export class Namespace {
         this.pending.delete(sequence);
       }
     }
+  }
+
+  /** A step that calls share has the timeout of the client. A call with more time repeats it. */
+  private shared<T>(step: () => Promise<T>, limits?: Limits): Promise<T> {
+    if ((timeoutOf(limits) ?? 0) <= this.connection.timeoutMs) return step();
+    return step().catch(async (error) => {
+      if (!isTimeout(error)) throw error;
+      await this.probe((method, request) => this.call(method, request, limits));
+      return this.shared(step, limits);
+    });
   }
 
   private async register(): Promise<bigint> {
