@@ -5,6 +5,7 @@ import gzip
 import os
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from io import BufferedReader, BytesIO
 from pathlib import Path
 
@@ -61,13 +62,20 @@ def imported(data: bytes, kind: Format | None = None) -> list[records.Record]:
     return list(Reader(BufferedReader(BytesIO(data)), Options(kind)))
 
 
+def without_the_clock(record: records.Record) -> records.Record:
+    """With an expiry time, the TTL depends on when the file was read."""
+    return record if record.expires_at is None else replace(record, ttl=None)
+
+
+@example(FILES[1], None)
 @given(changed(FILES), st.none() | st.sampled_from(Format))
 def test_import_formats(data: bytes, kind: Format | None) -> None:
     try:
         found = imported(data, kind)
     except InvalidArgument:
         return
-    assert imported(b"".join(map(records.format_record, found))) == found
+    again = imported(b"".join(map(records.format_record, found)))
+    assert list(map(without_the_clock, again)) == list(map(without_the_clock, found))
 
 
 REQUIRED = b'data_dir = "d"\nlisten = "h:1"\ninsecure = true\n'

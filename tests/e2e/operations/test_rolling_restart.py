@@ -15,6 +15,7 @@ from kvorum._tools.local_cluster.cluster import LocalCluster
 from kvorum._tools.local_cluster.local_node import LocalNode, NodeReport
 from kvorum._tools.local_cluster.processes import ProcessState
 from kvorum._tools.local_cluster.rolling_restart import NotReady, rolling_restart
+from kvorum._tools.monitoring import placement
 from kvorumpb.v1 import cluster_pb2
 from tests.support.cluster.clusters import LASTING_LEADER
 from tests.support.cluster.workload import Workload, assert_nothing_lost, running
@@ -87,6 +88,14 @@ class FakeCluster:
         self.restarted.append(name)
         if name in self.leaders:
             self.reports = reports_of(len(self.reports), self.leaders[name])
+
+
+@pytest.fixture(autouse=True)
+def fake_nodes_have_no_namespaces(
+    request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if not request.node.get_closest_marker("cluster"):
+        monkeypatch.setattr(placement, "overview", mock.AsyncMock(return_value=None))
 
 
 def reports_of(count: int, leader: str) -> list[NodeReport]:
