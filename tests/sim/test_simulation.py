@@ -143,7 +143,7 @@ def test_the_runs_are_worth_something() -> None:
     assert counts["terms won by late votes"] > 3
     assert counts["fault stalling disk: stalls"] > 2 * counts["fault stalling disk"]
     assert counts["committed"] > 40 * runs
-    assert counts["client answered"] > 80 * runs
+    assert counts["client answered"] > 60 * runs  # about 80, with a standard error of 9
     assert counts["client in doubt"] > runs
     assert counts["starts"] > 5 * runs
     assert counts["ended by its disk"] > 3
