@@ -51,6 +51,21 @@ async def test_deleting_a_prefix_keeps_its_neighbors(example: Path, node: Secure
         assert [entry.key for entry in await kv.list()] == ["a", "a;"]
 
 
+async def test_a_partial_deletion_may_be_applied(example: Path, node: SecuredNode) -> None:
+    interrupted = """(async () => {
+        const [controller, { txn }] = [new AbortController(), kv];
+        Object.getPrototypeOf(kv).txn = function (...all) {
+            return txn.apply(this, all).finally(() => controller.abort());
+        };
+        const { signal } = controller;
+        return kv.deletePrefix('a:', { signal }).catch((error) => error.mayBeApplied);
+    })()"""
+    async with both(example, node) as (kv, ts):
+        await batch_put(kv, {f"a:{n}": n for n in range(1001)})
+        assert await ts(interrupted) is True
+        assert len(await kv.list("a:")) == 1
+
+
 async def test_a_forgotten_client_registers_again(example: Path, node: SecuredNode) -> None:
     async with both(example, node) as (_, ts):
         add = "Promise.all([1, 2, 3].map(() => new Counter(kv, 'a').add()))"

@@ -385,7 +385,9 @@ export class Kvorum {
   async deletePrefix(prefix: string, ...rest: Rest<CallOptions>): Promise<number> {
     const [kv, deleteRange] = [this.within(...rest), { range: prefixRange(prefix), limit: 1000 }];
     for (let count = 0; ; ) {
-      const { results } = await kv.txn({ operations: [{ deleteRange }] });
+      const { results } = await kv.txn({ operations: [{ deleteRange }] }).catch((error) => {
+        throw count ? Object.assign(error, { mayBeApplied: true }) : error;
+      });
       count += Number(results[0].deleteRange!.deleted);
       if (!results[0].deleteRange!.more) return count;
     }
