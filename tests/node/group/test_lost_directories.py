@@ -12,6 +12,7 @@ import grpc
 import grpc.aio
 import pytest
 
+import kvorum
 from kvorum._base.network.channels import connect
 from kvorum._base.protocol.status import from_rpc_error
 from kvorum.errors import (
@@ -22,6 +23,7 @@ from kvorum.errors import (
     StorageError,
 )
 from kvorum_node.group.snapshots.stream import Header
+from kvorum_node.machine import levels
 from kvorum_node.peers import transport, wire
 from kvorum_node.peers.transport import SNAPSHOT_METHOD, STREAM_METHOD
 from kvorum_node.raft.configuration import Configuration
@@ -216,6 +218,9 @@ class Peer:
     @staticmethod
     def _hello(ids: Mapping[str, str]) -> raft_pb2.PeerHello:
         return raft_pb2.PeerHello(
+            version=kvorum.__version__,
+            supported_feature_level=levels.SUPPORTED,
+            allowed_feature_level=levels.SUPPORTED,
             cluster_id="test",
             sender=2,
             recipient=1,
