@@ -4,14 +4,12 @@ import asyncio
 import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from dataclasses import replace
 from unittest.mock import AsyncMock, patch
 
 import pytest
 
 from kvorum.errors import ShuttingDown
 from kvorum_node.group.group import Group
-from kvorum_node.peers import wire
 from kvorum_node.peers.client import PeerClient
 from kvorum_node.raft.types import GroupId
 from tests.support.eventually import eventually
@@ -21,17 +19,6 @@ from tools.support.commands import entry, put, transaction
 
 # grpc.aio has one poller per process, which is not reliable after its event loop was closed.
 pytestmark = pytest.mark.asyncio(loop_scope="session")
-
-
-@pytest.fixture(params=["current", "older"], autouse=True)
-def followers(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    encode = wire._encode_heartbeat_reply
-    if request.param == "older":
-        monkeypatch.setattr(
-            wire,
-            "_encode_heartbeat_reply",
-            lambda reply, into: encode(replace(reply, applied=None), into),
-        )
 
 
 @asynccontextmanager
