@@ -14,6 +14,7 @@ import pytest
 import pytest_asyncio
 from google.protobuf.message import Message
 
+import kvorum
 from kvorum import limits
 from kvorum._base.network.relaying import WANTS_FORWARDING, addressed_to
 from kvorum._base.protocol.batching import FEW_CALLS
@@ -21,7 +22,10 @@ from kvorum._base.protocol.status import to_status
 from kvorum._tools.local_cluster.processes import free_ports
 from kvorum.errors import KvorumError, LimitExceeded, NotLeader, ResultForgotten
 from kvorum_node.config import NodeConfig
+from kvorum_node.machine import levels
 from kvorum_node.process.server import serve
+from kvorum_node.raft import follower_reads
+from kvorum_node.raft.types import NotLeading
 from kvorum_node.services import forwarder
 from kvorum_node.services.authentication import FORWARDED
 from kvorum_node.services.errors import abort
@@ -116,6 +120,12 @@ class ScriptedLeader:
         return await self.script(request, context)
 
 
+@pytest.fixture(autouse=True)
+def forwarded_reads(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The scripted leader gives no read index, so the follower must forward its reads too."""
+    monkeypatch.setattr(follower_reads, "ask", Mock(side_effect=NotLeading))
+
+
 async def be_followed(client: WireClient, *, leader: int = 2) -> Any:
     """Send n1 the messages of the leader n2. Returns the stream, which must stay open."""
     status = await client.cluster(cluster_pb2.GetStatusRequest())
@@ -125,7 +135,13 @@ async def be_followed(client: WireClient, *, leader: int = 2) -> Any:
         response_deserializer=raft_pb2.PeerStreamClosed.FromString,
     )()
     hello = raft_pb2.PeerHello(
-        cluster_id=status.cluster_id, sender=leader, recipient=1, directory_id=f"d{leader}"
+        cluster_id=status.cluster_id,
+        sender=leader,
+        recipient=1,
+        directory_id=f"d{leader}",
+        version=kvorum.__version__,
+        supported_feature_level=levels.SUPPORTED,
+        allowed_feature_level=levels.SUPPORTED,
     )
     heartbeat = raft_pb2.RaftMessage(
         group=1, sender=leader, recipient=1, term=leader + 7, heartbeat=raft_pb2.Heartbeat()
