@@ -329,6 +329,16 @@ async def test_the_log_is_not_truncated_during_a_transfer() -> None:
         assert len(n3.headers) == 1
 
 
+async def test_the_log_is_kept_before_the_first_tick_of_a_transfer() -> None:
+    n3 = Follower()
+    n3.takes.clear()
+    async with leading_node(n3) as n1:
+        await fall_behind(n1, n3)
+        await write(n1, 6 * 10)
+        assert n1.group.log.first_index() <= n3.headers[0].last.index + 1
+        assert n3.reports == []
+
+
 async def test_the_log_is_kept_far_beyond_its_limit_until_the_follower_has_caught_up() -> None:
     n3 = Follower()
     n3.takes.clear()
