@@ -72,6 +72,11 @@ async def test_a_full_store(visit: Visit, guarded: GuardedCluster) -> None:
     tab = await visit("/")
     page = tab.page
     async with guarded.open() as kv:
+        # An alarm ends below 90 % of the quota, and deleting the log must not be enough for that.
+        commit = kv.atomic()
+        for number in range(30):
+            commit.put(f"most:{number}", os.urandom(MIB), type="bytes")
+        await commit.commit()
         with suppress(QuotaExceeded):
             for number in range(500):
                 await kv.put(f"more:{number}", os.urandom(MIB), type="bytes")
