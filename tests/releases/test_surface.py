@@ -201,10 +201,10 @@ def test_a_command_may_not_require_a_new_option() -> None:
 
 def test_the_list_has_each_line_of_the_previous_release(tmp_path: Path) -> None:
     """Otherwise a break could be hidden by deleting its line, or by adding one without a step."""
-    if release.current_version(ROOT) != releases.PREVIOUS:
+    if release.current_version(ROOT) != (last := releases.VERSIONS[-1]):
         pytest.skip("`make release` has written the list of a release that is not recorded yet")
     paths = ("deploy", "docs", "tools", "README.md", "examples")
-    python = releases.python_of(releases.PREVIOUS, tmp_path, *paths)
+    python = releases.python_of(last, tmp_path, *paths)
     command = [python, "-m", "tools.releases.surface", "--print", Path(python).parent]
     lines = subprocess.check_output(command, cwd=ROOT, text=True).splitlines()
     assert len(lines) > 5000

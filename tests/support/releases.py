@@ -4,6 +4,7 @@ A release is named by its version in releases/commits.txt.
 """
 
 import os
+import re
 import shlex
 import sys
 import tomllib
@@ -17,7 +18,9 @@ from tools.releases import history
 VERSIONS = tuple(history.COMMITS)
 """All releases, from the oldest to the newest."""
 
-PREVIOUS = VERSIONS[-1]
+PREVIOUS = re.findall(r"(?m)^## (\S+)", (history.ROOT / "CHANGELOG.md").read_text("utf-8"))[1]
+"""The release from which the first section of the changelog upgrades. The commit that records a
+new release thus still tests the upgrade to it."""
 
 _NAMES = {"chunked": "chunked", "flags": "FeatureFlags", "sessions": "SessionStore"}
 PATTERNS = {

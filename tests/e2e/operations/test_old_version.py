@@ -244,7 +244,7 @@ async def test_an_old_node_refuses_the_search_of_a_new_client(
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("version", ["0.2.0-dev", VERSIONS[-2]])
+@pytest.mark.parametrize("version", ["0.2.0-dev", VERSIONS[VERSIONS.index(PREVIOUS) - 1]])
 async def test_an_older_cluster_must_stop_for_its_upgrade(
     empty_cluster: LocalCluster, tmp_path: Path, version: str
 ) -> None:

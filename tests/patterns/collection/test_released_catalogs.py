@@ -15,7 +15,6 @@ from kvorum import KV, IndexIncomplete, IndexRequired, UniqueViolation
 from kvorum._tools.local_cluster.processes import free_ports
 from kvorum.patterns import Collection, Index, Paginator
 from tests.support.node.served import config_at, serving
-from tests.support.releases import PREVIOUS
 from tests.support.workers import worker
 
 pytestmark = [pytest.mark.slow, pytest.mark.disk]
@@ -95,7 +94,7 @@ async def beside(version: str, at: Path) -> AsyncIterator[tuple[KV, Callable[...
                 yield kv, old.run_async
 
 
-@pytest.mark.parametrize("version", ["0.5.0", "0.6.0", "0.7.0", PREVIOUS])
+@pytest.mark.parametrize("version", ["0.5.0", "0.6.0", "0.7.0", "0.12.0"])
 async def test_each_released_catalog_works_before_and_after_reindex(
     tmp_path: Path, version: str
 ) -> None:
@@ -121,7 +120,7 @@ async def test_each_released_catalog_works_before_and_after_reindex(
                 await app.put(str(number), record(number))
                 with pytest.raises(UniqueViolation):
                     await app.put("x", record(1))
-                if version == PREVIOUS:
+                if version == "0.12.0":
                     await old(theirs.format("x", number), "UniqueViolation")
                 assert (await app.reindex()).changed == 0, name
             assert [entry.key for entry in await app.find("i", start=value(2))] == ["2", "3"]
@@ -137,7 +136,7 @@ async def test_each_released_catalog_works_before_and_after_reindex(
 
 
 async def test_the_previous_release_maintains_new_catalogs(tmp_path: Path) -> None:
-    async with beside(PREVIOUS, tmp_path) as (kv, old):
+    async with beside("0.12.0", tmp_path) as (kv, old):
         program: dict[str, Any] = {"kv": kv, "Collection": Collection}
         exec(PROGRAM + OVERLOOKED, program)
         await old(f"exec({OVERLOOKED!r})")
@@ -162,7 +161,7 @@ def chores(name, type=None):
 
 
 async def test_the_previous_release_never_leaves_out_a_record_with_none(tmp_path: Path) -> None:
-    async with beside(PREVIOUS, tmp_path) as (kv, old):
+    async with beside("0.12.0", tmp_path) as (kv, old):
         program: dict[str, Any] = {"kv": kv, "Collection": Collection}
         exec(PROGRAM + PAIRS, program)
         await old(f"exec({PAIRS!r})")
@@ -188,7 +187,7 @@ async def test_the_previous_release_never_leaves_out_a_record_with_none(tmp_path
 async def test_a_large_index_of_the_previous_release_needs_no_step_without_none(
     tmp_path: Path, kind: str, user: Any
 ) -> None:
-    async with beside(PREVIOUS, tmp_path) as (kv, old):
+    async with beside("0.12.0", tmp_path) as (kv, old):
         source = "from uuid import UUID\n" + PAIRS.replace("(int, int)", f"({kind}, int)")
         program: dict[str, Any] = {"kv": kv, "Collection": Collection}
         exec(PROGRAM + source, program)
@@ -219,7 +218,7 @@ async def test_a_large_index_of_the_previous_release_needs_no_step_without_none(
 async def test_the_witness_accepts_and_shows_each_record_of_the_previous_release(
     tmp_path: Path,
 ) -> None:
-    async with beside(PREVIOUS, tmp_path) as (kv, old):
+    async with beside("0.12.0", tmp_path) as (kv, old):
         await old("from kvorum.patterns import Index; pair = {'i': Index(('user', 'due'))}")
         await old("def model(kind): return pydantic.create_model('M', user=kind, due=int | None)")
         await old("Text, Number = model(str), model(int)")
@@ -241,7 +240,7 @@ async def test_the_previous_release_cannot_omit_a_required_key(tmp_path: Path) -
         def from_scope(cls, data: Any) -> Any:
             return {"scopes": [data["scope"]]} if "scope" in data else data
 
-    async with beside(PREVIOUS, tmp_path) as (kv, old):
+    async with beside("0.12.0", tmp_path) as (kv, old):
         app = Collection(kv, "token", type=Token, indexes={"i": Index("scopes", type=str)})
         await app.reindex()
         await old("Collection(kv, 'token').put(1, dict(scope='read'))", "IndexRequired")
