@@ -3,7 +3,6 @@
 import json
 import os
 import re
-import shlex
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -100,10 +99,21 @@ def pod_specs(objects: list[Object]) -> Iterator[tuple[str, Object, Object]]:
 
 
 def documented(words: str) -> str:
-    """The first indented block of commands with these words in PAGE, CHART_PAGE or RUNBOOKS."""
+    """The first indented block of commands with these words in PAGE, CHART_PAGE or RUNBOOKS.
+
+    A block that uses the function of another one begins with its definition.
+    """
     text = joined("".join(page.read_text("utf-8") for page in (PAGE, CHART_PAGE, RUNBOOKS)))
     blocks: list[str] = re.findall(r"(?<=\n\n)(?: {4}.*\n)+", text)
-    return next(block for block in blocks if words in block)
+    block = next(block for block in blocks if words in block)
+    needs_function = "$(host_names " in block and _host_names() not in block
+    return _host_names() + block if needs_function else block
+
+
+def _host_names() -> str:
+    """The definition of the shell function that lists the names in the certificate of the nodes."""
+    [function] = re.findall(r"(?s) {4}host_names\(\) \{.*?\}\n", joined(PAGE.read_text("utf-8")))
+    return str(function)
 
 
 def documented_files(page: Path) -> dict[str, str]:
@@ -113,5 +123,5 @@ def documented_files(page: Path) -> dict[str, str]:
 
 def documented_hosts(namespace: str) -> list[str]:
     """The host names in the documented certificate of the nodes."""
-    [hosts] = re.findall(r"kvorum certs node kvorum (.*)", documented("kvorum certs node kvorum"))
-    return shlex.split(re.sub(r"\.kvorum(?!-)", f".{namespace}", hosts))
+    script = f"{_host_names()}host_names {namespace}"
+    return subprocess.check_output(["sh", "-c", script], text=True).split()
