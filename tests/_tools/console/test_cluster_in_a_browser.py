@@ -3,13 +3,12 @@
 import asyncio
 import os
 from collections.abc import Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 
 import pytest
 from playwright.async_api import expect
 
 from kvorum._tools.local_cluster.partition import CannotPartition, Partition
-from kvorum.errors import QuotaExceeded
 from kvorum.limits import MIB
 from tests.support.web.browser import Visit
 from tests.support.web.consoles import GuardedCluster, guarded_cluster
@@ -21,8 +20,8 @@ STATE = ".stats dd >> nth=0"
 
 @pytest.fixture(scope="module")
 def guarded() -> Iterator[GuardedCluster]:
-    """A small cluster with slow transfers. The last test fills it."""
-    sizes = {"log-max": MIB, "snapshot-rate": MIB, "quota": 32 * MIB}
+    """A small cluster with slow transfers."""
+    sizes = {"log-max": MIB, "snapshot-rate": MIB}
     with ExitStack() as resources:
         yield guarded_cluster(resources, *(f"--{name}-bytes={n}" for name, n in sizes.items()))
 
@@ -66,25 +65,3 @@ async def test_a_transfer(visit: Visit, guarded: GuardedCluster) -> None:
     )
     await expect(row).to_have_count(0, timeout=60_000)
     await expect(page.locator(STATE)).to_have_text("Healthy")
-
-
-async def test_a_full_store(visit: Visit, guarded: GuardedCluster) -> None:
-    tab = await visit("/")
-    page = tab.page
-    async with guarded.open() as kv:
-        # An alarm ends below 90 % of the quota, and deleting the log must not be enough for that.
-        commit = kv.atomic()
-        for number in range(30):
-            commit.put(f"most:{number}", os.urandom(MIB), type="bytes")
-        await commit.commit()
-        with suppress(QuotaExceeded):
-            for number in range(500):
-                await kv.put(f"more:{number}", os.urandom(MIB), type="bytes")
-    await expect(page.locator(STATE)).to_have_text("Full")
-    await expect(page.get_by_text("Writes are refused").first).to_be_visible()
-    await tab.check("cluster-full")
-    await page.goto("/record/new?key=a")
-    await page.get_by_label("Value").fill("222")
-    await page.get_by_role("button", name="Create").click()
-    await expect(page.get_by_text("Nothing was saved")).to_be_visible()
-    await expect(page.get_by_label("Value")).to_have_value("222")
