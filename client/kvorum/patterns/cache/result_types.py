@@ -42,6 +42,7 @@ from kvorum.patterns.cache.records import Encoded
 from kvorum.patterns.cache.unset_fields import apply_unset, levels, note_unset
 from kvorum.patterns.shared.mistakes import warn_once
 from kvorum.patterns.shared.read_only import PLAIN_TYPES
+from kvorum.patterns.shared.recurrence import occurs_again
 from kvorum.toolkit import DECLINED
 from kvorum.toolkit._inner import differences, field_names, types_at
 
@@ -192,20 +193,13 @@ def _with_notes(data: bytes, notes: dict[str, Any]) -> Encoded:
 
 
 def _is_rejection(error: Exception, codec: Codec[Any], data: bytes) -> bool:
-    """Whether the validator of a model has raised the error, which can have any class.
-
-    A signal handler can raise an error in the same place, for example for a time limit. That error
-    must reach the caller. Only the error of a validator occurs again.
-    """
+    """Whether the validator of a model has raised the error, and not a signal handler."""
     if codec.errors != JSON.errors:  # A codec of the program has named its own errors.
         return False
     try:
-        codec.decode(data)
-    except type(error):
-        return True
+        return occurs_again(error, lambda: codec.decode(data))
     except codec.errors:
-        pass
-    return False
+        return False
 
 
 def _with_text_keys(part: Any) -> Any:
