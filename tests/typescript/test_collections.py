@@ -101,10 +101,18 @@ async def test_declarations_give_the_catalog_and_the_results_of_python(
                 await ts(code)
 
 
+@pytest.mark.parametrize(
+    "write",
+    [
+        "a.put('bob', {n: 1})",
+        "((change) => (a.putTo(change, 'bob', {n: 1}), change.commit()))(kv.atomic())",
+        "kv.transaction((txn) => a.putTo(txn, 'bob', {n: 1}))",
+    ],
+)
 async def test_only_an_index_that_was_complete_stops_a_program_without_it(
-    example: Path, node: SecuredNode
+    example: Path, node: SecuredNode, write: str
 ) -> None:
-    put = f"{collection('a')}.put('bob', {{n: 1}})"
+    put = f"((a) => {write}.then(() => a.get('bob')))({collection('a')})"
     async with both(example, node) as (kv, ts):
         await Collection(kv, "a", indexes={"n": Unique("n")}).put("ann", {"n": 1})
         for fields, message in ((["n"], "UNIQUE_VIOLATION"), (None, "needs the index")):

@@ -26,6 +26,8 @@ export interface Part {
    * If that check fails, the caller sees no conflict: this function and the commit run again.
    */
   guard?(kv: Kvorum): Promise<{ key: Buffer; revision: bigint }>;
+  /** Returns true if it has removed the cause of this error. The commit then runs again. */
+  recover?(kv: Kvorum, error: unknown): Promise<boolean>;
   /** Gets the result of an operation, or the error of the commit. */
   after?(kv: Kvorum, result?: OperationResult, error?: unknown): Promise<void>;
 }
@@ -117,9 +119,11 @@ export abstract class Change {
       }
       const checks = [...this.checks, ...guards.values()];
       const result = await kv.txn({ checks, operations }).catch(async (error) => {
+        for (const { part } of writes) if (await part.recover?.(kv, error)) return undefined;
         for (const { part } of writes) await part.after?.(kv, undefined, error);
         throw error;
       });
+      if (!result) continue;
       for (const [i, one] of result.results.entries()) await writes[i].part.after?.(kv, one);
       if (result.succeeded || result.failedCheck! < this.checks.length) return result;
     }

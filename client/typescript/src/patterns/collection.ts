@@ -201,6 +201,7 @@ export class Collection<T> {
         used = await kv.limited(() => this.index(put, stored, used));
         return { key: catalogKey(this.name), revision: used.revision };
       },
+      recover: (kv, error) => this.recover(kv, used!, error),
     });
   }
 
@@ -353,10 +354,21 @@ export class Collection<T> {
         const result = await kv.txn({ checks: [guard, ...checks], operations: [{ put }] });
         if (result.succeeded || result.failedCheck) return result;
       } catch (error) {
-        if (!hasReason(error, "UNIQUE_VIOLATION")) throw error;
-        const removing = catalog.removeIfNew(error.metadata.index.slice(this.name.length + 1));
-        await removing.then(() => Promise.reject(error), ignoreChange);
+        if (!(await this.recover(kv, catalog, error))) throw error;
       }
+    }
+  }
+
+  /** Removes a new index that has refused a write. Returns whether the write can be repeated. */
+  private async recover(kv: Kvorum, catalog: Catalog<T>, error: unknown): Promise<boolean> {
+    const index = hasReason(error, "UNIQUE_VIOLATION") ? error.metadata.index : "";
+    if (!index.startsWith(`${this.name}:`)) return false;
+    try {
+      await kv.limited(() => catalog.removeIfNew(index.slice(this.name.length + 1)));
+      return false;
+    } catch (thrown) {
+      ignoreChange(thrown);
+      return true;
     }
   }
 
