@@ -1,5 +1,6 @@
 """The timeout and the signal of a call in TypeScript, and programs that do without the cluster."""
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -8,9 +9,10 @@ import pytest
 
 import kvorum
 from kvorum._tools.local_cluster.processes import free_ports
+from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.node.secured import SecuredNode
 from tests.support.node.served import config_at, serving
-from tests.support.typescript import Thrown, both, connected
+from tests.support.typescript import Thrown, bookings, both, connected
 from tests.support.typescript_calls import COUNTING, until_streaming
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -38,13 +40,15 @@ READS = [
     *("batchGet(kv, ['a'], o)", "users.get('a', o)", "users.getMany(['a'], o)", "users.list(o)"),
     *("users.find('n', 1, o)", "users.count(o)", "users.update('a', (old) => old, o)"),
     *("views.get(o)", "codes.get('a', o)", "pages.get('a', o)", "pages.set('a', 1, ['a'], o)"),
-    "pages.getOrCompute('a', [], () => 1, o)",
+    *("pages.getOrCompute('a', [], () => 1, o)", "Collection.open(kv, 'other', {}, o)"),
+    "readFlag(kv, 'a', 'flag', o)",
 ]
 WRITES = [
     *("kv.put(k, 1, o)", "kv.delete(k, o)", "kv.getAndDelete(k, o)", "kv.touch(k, 9, o)"),
     *("kv.deletePrefix(k, o)", "kv.atomic().put(k, 1).commit(o)", "batchPut(kv, [[k, 1]], o)"),
     *("users.put(k, {}, o)", "users.create(k, {}, o)", "users.delete(k, o)", "codes.put(k, 1, o)"),
     *("new Counter(kv, k).add(1n, o)", "pages.invalidate(k, o)", "pages.delete(k, o)"),
+    *("setFlag(kv, k, {}, 'flag', o)", "deleteFlag(kv, k, 'flag', o)"),
 ]
 
 
@@ -66,6 +70,24 @@ async def test_each_call_ends_at_its_limit(
         kind = ["AbortError", False] if is_signal else ["KvorumError", True]
         expected = [[*kind, False]] * len(READS) + [[*kind, True]] * len(WRITES)
         assert await ts(program, is_signal=is_signal) == expected
+
+
+async def test_calls_behind_longer_ones_keep_their_timeout(
+    example: Path, node: SecuredNode
+) -> None:
+    program = """(async () => {
+        for (let n = 0; n < 64; n++) kv.put(`${n}`, 1, {timeoutMs: Infinity});
+        const put = kv.put('0', 2).catch((error) => error);
+        await new Promise(setImmediate);
+        const errors = await Promise.all([put, kv.ping().catch((error) => error)]);
+        return errors.map((one) => [one.isOutage, one.mayBeApplied]);
+    })()"""
+    async with both(example, node) as (_, ts):
+        await ts("kv.put('a', 0)")
+        await ts(SILENCE)
+        await ts("kv.connection.timeoutMs = 50")
+        async with asyncio.timeout(DEADLINE_SECONDS):
+            assert await ts(program) == [[True, False]] * 2
 
 
 async def test_a_write_that_has_ended_unsent_is_never_sent(
@@ -168,3 +190,23 @@ async def test_a_longer_timeout_also_applies_to_the_first_call(
         await ts("kv.connection.timeoutMs = 60_000")
         async with serving(config):
             assert await ts("patient") == ["done"] * 4
+
+
+async def test_a_longer_timeout_applies_to_the_reads_of_a_write(
+    example: Path, tmp_path: Path
+) -> None:
+    """For an index whose function returns a time, a put first reads the stored record."""
+    [port] = free_ports(1)
+    config = config_at(tmp_path, port)
+    put = "bookings.put('a', {at: '2030-01-02T09:00:00Z'}, {timeoutMs: 120_000})"
+    async with connected(example, addresses=[f"127.0.0.1:{port}"], opening="open") as ts:
+        async with serving(config):
+            await ts(f"void (globalThis.bookings = {bookings('new Date(one.at)')})")
+        await ts("kv.connection.timeoutMs = 500")
+        await ts(f"void (globalThis.patient = {put}.catch((error) => error.reason))")
+        for _ in range(2):  # The second call ends after each step that has the same timeout.
+            with pytest.raises(Thrown, match=r"UNAVAILABLE|DEADLINE_EXCEEDED"):
+                await ts("kv.get('b')")
+        await ts("kv.connection.timeoutMs = 60_000")
+        async with serving(config):
+            assert await ts("patient") is True

@@ -132,6 +132,8 @@ export class Kvorum {
   readonly indexedKeys = new IndexedKeys();
   /** Only for the package. */
   readonly space: Namespace;
+  /** Whether a call had a longer timeout than the client. The results of `within` share it. */
+  private readonly longCalls = { haveBegun: false };
 
   private constructor(
     private readonly connection: Connection,
@@ -162,7 +164,7 @@ export class Kvorum {
 
   /** Connects if necessary. Throws if the namespace does not suit a pattern from before that. */
   async ready(...rest: Rest<CallOptions>): Promise<void> {
-    const kv = this.within(...rest);
+    const kv = this.within(...rest).timed();
     await kv.limited(() => this.space.ready(kv.limits));
   }
 
@@ -202,6 +204,7 @@ export class Kvorum {
   within(...rest: Rest<CallOptions>): Kvorum {
     const given = CALL(...rest);
     if (given.timeoutMs === undefined && !given.signal) return this;
+    this.longCalls.haveBegun ||= (given.timeoutMs ?? 0) > this.timeoutMs;
     return Object.assign(Object.create(this), { limits: new Limits(given, this.limits) });
   }
 
@@ -429,7 +432,7 @@ export class Kvorum {
    * namespace allows this call. It does not test the single partitions of a namespace.
    */
   async ping(...rest: Rest<CallOptions>): Promise<void> {
-    const kv = this.within(...rest);
+    const kv = this.within(...rest).timed();
     await kv.limited(async () => {
       await this.space.ready(kv.limits);
       await this.space.probe((method, request) => this.space.call(method, request, kv.limits));
@@ -441,14 +444,18 @@ export class Kvorum {
     this.space.checkPattern(checkName(name), PATTERN(given).allowEviction ?? false);
   }
 
+  /** A call that may wait behind one with a longer timeout needs a timer for its own. */
+  private timed(): Kvorum {
+    const needsTimer = this.longCalls.haveBegun && this.limits?.end === undefined;
+    return needsTimer ? this.within({ timeoutMs: this.timeoutMs }) : this;
+  }
+
   private send<T>(
     request: "get" | "list" | Message,
     call: (limits?: Limits) => Promise<T>,
   ): Promise<T> {
     refuseInBody(this.space);
-    const { hasLongCalls, timeoutMs } = this.connection;
-    const needsTimer = hasLongCalls && this.limits?.end === undefined;
-    const limits = needsTimer ? new Limits({ timeoutMs }, this.limits) : this.limits;
+    const { limits } = this.timed();
     limits?.check();
     return traced(request, this.namespace, () => call(limits));
   }

@@ -57,8 +57,6 @@ export interface Way {
 
 export class Connection {
   readonly timeoutMs: number;
-  /** True after a call with a longer timeout. A call that waits behind such ones needs a timer. */
-  hasLongCalls = false;
   readonly feeds: Feeds;
   private readonly ending = new AbortController();
   private readonly nodes: Nodes;
@@ -107,9 +105,8 @@ export class Connection {
   ): Promise<Out> {
     const began = performance.now();
     const timeoutMs = Math.max(this.timeoutMs, way.timeoutMs ?? 0);
-    this.hasLongCalls ||= timeoutMs > this.timeoutMs;
     if (this.breaker) await this.admit();
-    // Waiting needs no timer, because the calls ahead of this one have earlier deadlines.
+    // The calls ahead of this one have earlier deadlines. If they may not, client.ts has a timer.
     return this.calls.run(async () => {
       if (this.breaker) await this.admit(); // It may have opened while this call was waiting.
       if (performance.now() - began > timeoutMs * MAX_WAITING_SHARE) throw notSent();

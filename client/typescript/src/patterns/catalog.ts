@@ -103,14 +103,14 @@ export class Catalog<T> {
     }
   }
 
-  /** Reads the catalog. Creates it if the collection is new. */
-  static async read<T>(kv: Kvorum, name: string, indexes: Indexes<T>) {
+  /** Reads the catalog within the limits of `caller`. Creates it if the collection is new. */
+  static async read<T>(kv: Kvorum, name: string, indexes: Indexes<T>, caller: Kvorum) {
     const key = catalogKey(name);
-    const record = await kv.get(key);
+    const record = await caller.get(key);
     const all = Object.entries(indexes).map(([index, one]) => [checkName(index), declare(one)]);
     if (record || !all.length) return new Catalog(kv, name, indexes, record);
     const value = toJson({ indexes: Object.fromEntries(all), reindexing: null });
-    const { results } = await kv.txn({
+    const { results } = await caller.txn({
       checks: [
         { key, exists: false },
         { range: prefixRange(`${name}:`), exists: false },

@@ -118,12 +118,13 @@ export class Collection<T> {
   ) {}
 
   /** Writes also maintain the indexes on fields that other programs have added to the catalog. */
-  static async open<T>(kv: Kvorum, name: string, indexes: Indexes<T>) {
-    checkClient(kv).checkPattern(name);
+  static async open<T>(kv: Kvorum, name: string, indexes: Indexes<T>, options?: CallOptions) {
+    const caller = checkClient(kv).within(options);
+    kv.checkPattern(name);
     for (const index of Object.values(checkIndexes(indexes))) INDEX(index ?? false);
     const catalog = await outsideTransaction(async () => {
-      await checkReserved(kv, name);
-      return Catalog.read(kv, name, indexes);
+      await checkReserved(caller, name);
+      return Catalog.read(kv, name, indexes, caller);
     });
     // With a reserved name, the other pattern must still be able to put its keys.
     for (const { values } of RESERVED.has(name) ? [] : Object.values(indexes)) {
@@ -198,7 +199,7 @@ export class Collection<T> {
     include(change, this.kv, {
       operations: [{ put }],
       guard: async (kv) => {
-        used = await kv.limited(() => this.index(put, stored, used));
+        used = await kv.limited(() => this.index(kv, put, stored, used));
         return { key: catalogKey(this.name), revision: used.revision };
       },
       recover: (kv, error) => this.recover(kv, used!, error),
@@ -314,16 +315,14 @@ export class Collection<T> {
       await this.checkFit(kv, name, wanted, selected, found.records);
       return Number(found.count);
     }
-    if (RESERVED.has(this.name)) {
-      let count = 0; // Only the values show which keys belong to the other pattern.
-      for await (const _ of this.scan(given[0])) count++;
-      return count;
-    }
+    // With a reserved name, only the values show which keys belong to the other pattern.
+    const countCollection = !RESERVED.has(this.name);
     const [kv, prefix] = [this.kv.within(given[0]), utf8(`${this.name}:`)];
-    const request = { prefix, countCollection: true, snapshot: true, pageSize: MAX_PAGE_RECORDS };
+    const request = { prefix, countCollection, snapshot: true, pageSize: MAX_PAGE_RECORDS };
     for (let [count, pageToken] = [0, ""]; ; ) {
       const page = await kv.list({ ...request, pageToken }).catch(explainOldNode);
-      count += Number(page.count);
+      if (countCollection) count += Number(page.count);
+      else count += page.records.filter((one) => isOwn(this.name, one)).length;
       if (!(pageToken = page.nextPageToken)) return count;
     }
   }
@@ -348,7 +347,7 @@ export class Collection<T> {
   private async write(kv: Kvorum, put: Put, record: T, checks: ReturnType<typeof checksOf>) {
     const stored = this.readBack(record, put.value);
     for (let catalog: Catalog<T> | undefined; ; ) {
-      catalog = await kv.limited(() => this.index(put, stored, catalog));
+      catalog = await kv.limited(() => this.index(kv, put, stored, catalog));
       const guard = { key: catalogKey(this.name), revision: catalog.revision };
       try {
         const result = await kv.txn({ checks: [guard, ...checks], operations: [{ put }] });
@@ -373,13 +372,14 @@ export class Collection<T> {
   }
 
   /** Gives a put its entries, and returns their version of the catalog, which is not `outdated`. */
-  private async index(put: Put, record: T, outdated?: Catalog<T>): Promise<Catalog<T>> {
-    if (RESERVED.has(this.name)) await checkOwn(this.kv, this.name, put.key);
+  private async index(kv: Kvorum, put: Put, record: T, outdated?: Catalog<T>) {
+    if (RESERVED.has(this.name)) await checkOwn(kv, this.name, put.key);
     for (let isFresh = this.catalog === outdated; ; isFresh = true) {
-      const catalog = isFresh ? await this.readCatalog() : this.catalog;
+      const catalog = isFresh ? await this.readCatalog(kv) : this.catalog;
       try {
         put.indexEntries = await catalog.entries(record);
-        if (this.timesIn(put.indexEntries, catalog).length) await this.checkTimes(put.key, catalog);
+        const hasTimes = this.timesIn(put.indexEntries, catalog).length > 0;
+        if (hasTimes) await this.checkTimes(kv, put.key, catalog);
         return catalog;
       } catch (error) {
         // A write is refused only because of a version that it has read itself.
@@ -388,8 +388,8 @@ export class Collection<T> {
     }
   }
 
-  private async readCatalog(): Promise<Catalog<T>> {
-    return (this.catalog = await Catalog.read(this.kv, this.name, this.indexes));
+  private async readCatalog(kv: Kvorum): Promise<Catalog<T>> {
+    return (this.catalog = await Catalog.read(this.kv, this.name, this.indexes, kv));
   }
 
   /** Without a declared type, only entries can show that a search has "42" for 42, or the reverse. */
@@ -436,7 +436,7 @@ export class Collection<T> {
         index = this.catalog.select(name, wanted);
       } catch {
         // A search is refused only because of a version that it has read itself.
-        index = (await kv.limited(() => this.readCatalog())).select(name, wanted);
+        index = (await this.readCatalog(kv)).select(name, wanted);
       }
       const [witnesses, known] = [this.catalog.witnesses(name, index), this.catalog.revision];
       const selection = { ...index, distinct: !index.value, companionKey };
@@ -445,13 +445,12 @@ export class Collection<T> {
         page = await kv.list({ index: selection, witnesses, ...options }).catch(explainOldNode);
       } catch (error) {
         // A cursor can belong to the bounds of a newer version.
-        const fresh =
-          hasReason(error, "INVALID_PAGE_TOKEN") && (await kv.limited(() => this.readCatalog()));
+        const fresh = hasReason(error, "INVALID_PAGE_TOKEN") && (await this.readCatalog(kv));
         if (!fresh || isDeepStrictEqual(index, fresh.select(name, wanted))) throw error;
         continue;
       }
       const record = page.companion ?? oldNode();
-      if (!record.revision) await kv.limited(() => this.readCatalog());
+      if (!record.revision) await this.readCatalog(kv);
       else if (record.revision !== this.catalog.revision) {
         this.catalog = new Catalog(this.kv, this.name, this.indexes, record);
       }
@@ -498,8 +497,8 @@ export class Collection<T> {
    * Throws if the writer of the stored record has indexed its times differently. The catalog cannot
    * describe a function, and replacing such an entry would free a unique value.
    */
-  private async checkTimes(key: Buffer, catalog: Catalog<T>): Promise<void> {
-    const stored = await this.kv.get(key);
+  private async checkTimes(kv: Kvorum, key: Buffer, catalog: Catalog<T>): Promise<void> {
+    const stored = await kv.get(key);
     if (!stored) return;
     for (const { index, value } of this.timesIn(stored.indexEntries, catalog)) {
       const derived = catalog.computed(index, fromJson(stored.value));

@@ -1,5 +1,5 @@
 // Feature flags. The cluster stores their rules, and each program evaluates them itself.
-import { checkClient, wrongType } from "../arguments.js";
+import { type CallOptions, checkClient, withoutIndex, wrongType } from "../arguments.js";
 import type { Kvorum } from "../client.js";
 import { checkName, fromJson, sha256, toJson, utf8 } from "../encoding.js";
 import { typeOf } from "../json.js";
@@ -31,10 +31,13 @@ const FIELDS =
 /** A context with one of these attributes, but without a user, has probably misnamed the ID. */
 const NAMES_OF_IDS = /^(user_?id|user|uid|_?id|targeting_?key)$/i;
 
+/** The default set is "flag". */
+type InSet = [set?: string, options?: CallOptions];
+
 /** Returns undefined for an unknown flag. `FeatureFlags` needs no round trip for a check. */
-export async function readFlag(kv: Kvorum, name: string, set = "flag") {
-  const key = utf8(keyOf(kv, name, set));
-  const record = await kv.get(key);
+export async function readFlag(kv: Kvorum, name: string, ...given: InSet) {
+  const { caller, key } = locate(kv, name, given);
+  const record = await caller.get(utf8(key));
   try {
     return record && decode(name, record.value);
   } catch (cause) {
@@ -43,8 +46,9 @@ export async function readFlag(kv: Kvorum, name: string, set = "flag") {
 }
 
 /** Creates or replaces a flag, and returns its revision. Without rules, it is off for all users. */
-export async function setFlag(kv: Kvorum, name: string, rules: Partial<Flag>, set = "flag") {
-  return (await putFlag(kv, utf8(keyOf(kv, name, set)), flagOf(name, rules))).revision;
+export async function setFlag(kv: Kvorum, name: string, rules: Partial<Flag>, ...given: InSet) {
+  const { caller, key } = locate(kv, name, given);
+  return (await putFlag(caller, utf8(key), flagOf(name, rules))).revision;
 }
 
 /** A full store still lets a flag be turned off. `revision` is a condition. */
@@ -80,14 +84,16 @@ export function flagOf(name: string, rules: Partial<Flag>): Flag {
 }
 
 /** Returns whether the flag existed. */
-export async function deleteFlag(kv: Kvorum, name: string, set = "flag"): Promise<boolean> {
-  const key = keyOf(kv, name, set);
-  return kv.delete(key);
+export async function deleteFlag(kv: Kvorum, name: string, ...given: InSet): Promise<boolean> {
+  const { caller, key } = locate(kv, name, given);
+  return caller.delete(key);
 }
 
-function keyOf(kv: Kvorum, name: string, set: string): string {
+/** Returns the key of a flag, and the client with the limits of the call. */
+function locate(kv: Kvorum, name: string, given: InSet) {
+  const [set = "flag", ...rest] = withoutIndex(given);
   checkClient(kv).checkPattern(set);
-  return `${set}:${checkName(name)}`;
+  return { caller: kv.within(...rest), key: `${set}:${checkName(name)}` };
 }
 
 export function decode(name: string, data: Buffer): Flag {
