@@ -210,3 +210,24 @@ async def test_a_longer_timeout_applies_to_the_reads_of_a_write(
         await ts("kv.connection.timeoutMs = 60_000")
         async with serving(config):
             assert await ts("patient") is True
+
+
+@pytest.mark.parametrize("has_connected", [False, True])
+async def test_close_does_not_wait_for_the_steps_of_ended_calls(
+    example: Path, tmp_path: Path, has_connected: bool
+) -> None:
+    """These steps look up the namespace, and register the client."""
+    [port] = free_ports(1)
+    config = config_at(tmp_path, port)
+    calls = """Promise.all([{timeoutMs: 50}, {signal: AbortSignal.timeout(50)}].flatMap(
+        (o) => [kv.list(o), kv.put('a', 1, o)].map((call) => call.catch((error) => error.isOutage))
+    ))"""
+    options = {"addresses": [f"127.0.0.1:{port}"], "namespace": "shop", "timeoutMs": 1e9}
+    async with connected(example, opening="open", **options) as ts:
+        if has_connected:
+            async with serving(config), kvorum.open(f"127.0.0.1:{port}") as kv:
+                await kv.namespaces.create("shop", partitions=2)
+                await ts("kv.ready()")
+        assert await ts(calls) == [True] * 4
+        async with asyncio.timeout(DEADLINE_SECONDS):
+            await ts("kv.close()")

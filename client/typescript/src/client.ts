@@ -435,7 +435,7 @@ export class Kvorum {
     const kv = this.within(...rest).timed();
     await kv.limited(async () => {
       await this.space.ready(kv.limits);
-      await this.space.probe((method, request) => this.space.call(method, request, kv.limits));
+      await this.space.probe(this.space.within(kv.limits));
     });
   }
 

@@ -20,6 +20,10 @@ export class Limits {
     return (this.end ?? Infinity) - performance.now();
   }
 
+  get hasEnded(): boolean {
+    return this.hasExpired || this.leftMs <= 0 || this.signals.some((one) => one.aborted);
+  }
+
   /** Throws if the call has to end. */
   check(mayBeApplied = false): void {
     const error = this.error();
@@ -51,14 +55,14 @@ export class Limits {
         signal.addEventListener("abort", stop);
       }
       work.then(resolve, reject).finally(forget);
-      if (this.error()) stop();
+      if (this.hasEnded) stop();
     });
   }
 
   private error(): KvorumError | undefined {
+    if (!this.hasEnded) return undefined;
     const signal = this.signals.find((one) => one.aborted);
     if (signal) return aborted(signal);
-    if (!this.hasExpired && this.leftMs > 0) return undefined;
     return clientError("DEADLINE_EXCEEDED", "the call has not ended within its timeoutMs", {
       isOutage: true,
     });

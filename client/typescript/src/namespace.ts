@@ -23,6 +23,9 @@ function dropped(namespace: string, mayBeApplied = false) {
 
 const timeoutOf = (limits?: Limits) => (limits?.end === undefined ? undefined : limits.leftMs);
 
+/** Ends a shared step for which no call waits any more. */
+class Abandoned extends Error {}
+
 export class Namespace {
   /** Undefined until a node has told it. */
   info?: NamespaceInfo;
@@ -30,6 +33,8 @@ export class Namespace {
   /** The patterns that were created before `info` was known, and whether they allow eviction. */
   private readonly unchecked = new Map<string, boolean>();
   private clientId?: Promise<bigint>;
+  /** The calls that wait for `lookup` or for `clientId`. */
+  private readonly callers = new Set<{ limits?: Limits }>();
   private sequence = 0n;
   /** The numbers of the writes that are in progress, in ascending order. */
   private readonly pending = new Set<bigint>();
@@ -53,10 +58,8 @@ export class Namespace {
   async ready(limits?: Limits): Promise<void> {
     this.connection.checkOpen();
     if (!this.info) {
-      await this.shared(
-        () => (this.lookup ??= this.lookUp().finally(() => (this.lookup = undefined))),
-        limits,
-      );
+      const begin = () => this.lookUp(this.callShared).finally(() => (this.lookup = undefined));
+      await this.shared(() => (this.lookup ??= begin()), limits);
     }
     for (const [name, allowEviction] of this.unchecked) this.checkPattern(name, allowEviction);
     this.unchecked.clear();
@@ -72,18 +75,17 @@ export class Namespace {
     }
   }
 
-  /** Sends a call that changes no record. After the end of `limits`, it makes no further attempt. */
-  readonly call = <In, Out>(
-    method: MethodDefinition<In, Out>,
-    request: () => In,
-    limits?: Limits,
-  ) => {
-    const next = () => {
-      limits?.check();
-      return request();
+  /** For calls that change no record. After the end of `limits`, they make no further attempt. */
+  within(limits?: Limits): Call {
+    return (method, request) => {
+      const next = () => {
+        limits?.check();
+        return request();
+      };
+      const way = { timeoutMs: timeoutOf(limits) };
+      return this.connection.call(method, next, way).catch(this.rethrow);
     };
-    return this.connection.call(method, next, { timeoutMs: timeoutOf(limits) }).catch(this.rethrow);
-  };
+  }
 
   /** For a namespace that was dropped, a node knows only the ID in the request, and not the name. */
   readonly rethrow = (error: unknown): never => {
@@ -109,9 +111,10 @@ export class Namespace {
       await this.ready(limits);
       const partition = this.partitions > 1 ? partitionOf(this.partitions) : 0;
       request.namespace = this.reference(partition);
-      const reading = this.call(method, () => request, limits);
+      const call = this.within(limits);
+      const reading = call(method, () => request);
       if (partition !== undefined) return reading;
-      return (await Promise.all([reading, this.lookUp(this.call, false)]))[0];
+      return (await Promise.all([reading, this.lookUp(call, false)]))[0];
     };
     return limits ? limits.race(work()) : work();
   }
@@ -170,23 +173,38 @@ export class Namespace {
   }
 
   /** A step that calls share has the timeout of the client. A call with more time repeats it. */
-  private shared<T>(step: () => Promise<T>, limits?: Limits): Promise<T> {
-    if ((timeoutOf(limits) ?? 0) <= this.connection.timeoutMs) return step();
-    return step().catch(async (error) => {
-      if (!isTimeout(error)) throw error;
-      await this.probe((method, request) => this.call(method, request, limits));
-      return this.shared(step, limits);
-    });
+  private async shared<T>(step: () => Promise<T>, limits?: Limits): Promise<T> {
+    for (const caller = { limits }; ; ) {
+      const hasMoreTime = (timeoutOf(limits) ?? 0) > this.connection.timeoutMs;
+      this.callers.add(caller);
+      try {
+        return await step();
+      } catch (error) {
+        if (error instanceof Abandoned) limits?.check();
+        else if (hasMoreTime && isTimeout(error)) await this.probe(this.within(limits));
+        else throw error;
+      } finally {
+        this.callers.delete(caller);
+      }
+    }
   }
+
+  /** For a shared step. Attempts without a caller would delay `close` and the end of the program. */
+  private readonly callShared: Call = (method, request) =>
+    this.within()(method, () => {
+      for (const caller of this.callers) if (caller.limits?.hasEnded) this.callers.delete(caller);
+      if (!this.callers.size) throw new Abandoned();
+      return request();
+    });
 
   private async register(): Promise<bigint> {
     let clientId = 0n;
     try {
-      await this.call(KVService.registerClient, () => {
+      await this.callShared(KVService.registerClient, () => {
         clientId = randomBytes(8).readBigUInt64BE(); // Each attempt needs a new ID: see Origin.
         return { namespace: this.reference(), clientId };
       });
-      if (this.partitions > 1) await this.lookUp(this.call, false);
+      if (this.partitions > 1) await this.lookUp(this.callShared, false);
       return clientId;
     } catch (error) {
       this.clientId = undefined;
@@ -195,7 +213,7 @@ export class Namespace {
   }
 
   /** Throws if the name belongs to a later namespace. IDs ascend, and a node can lag. */
-  private async lookUp(call: Call = this.call, linearizable = true): Promise<void> {
+  private async lookUp(call: Call, linearizable = true): Promise<void> {
     const { name } = this;
     const [found] = (await call(KVService.getNamespaces, () => ({ name, linearizable })))
       .namespaces;
