@@ -1,7 +1,7 @@
 # The image of a kvorum node, with the command line and `kvorum etcd`. Build it in the root of the
 # repository:
 #
-#     docker build --file deploy/docker/Dockerfile --tag kvorum:0.12.0 .
+#     docker build --file deploy/docker/Dockerfile --tag kvorum:0.13.0 .
 
 # The tested base image. Its Python is built with profile-guided and link-time optimization. With
 # Python 3.14, kvorum would need a newer and slower grpcio.
@@ -18,7 +18,7 @@ RUN ["pip", "--python", "/opt/kvorum/bin/python", "install", "--no-cache-dir", "
 FROM ${PYTHON}
 LABEL org.opencontainers.image.title="kvorum" \
       org.opencontainers.image.description="A replicated, strongly consistent key-value store for Python developers" \
-      org.opencontainers.image.version="0.12.0" \
+      org.opencontainers.image.version="0.13.0" \
       org.opencontainers.image.licenses="Apache-2.0"
 COPY --from=build /opt/kvorum /opt/kvorum
 # A new volume gets the owner of the directory that it is mounted on.
