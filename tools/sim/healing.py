@@ -127,11 +127,16 @@ class Healing:
             if workload.oracle.acknowledged == self._acknowledged[workload.group]:
                 missing = f"group {workload.group} has acknowledged no write"
                 continue
+            # The answer may be from before the healing. A leader notices a hanging disk only
+            # when it writes, so the clients go on.
+            if not workload.has_leader(self._dead):
+                missing = f"group {workload.group} has no leader"
+                continue
             workload.kill_programs()
             for client in workload.clients:
                 client.active = False
             if not workload.has_converged(self._dead):
-                missing = f"the members of group {workload.group} lag or have no leader"
+                missing = f"the members of group {workload.group} lag"
             elif workload.quota_bytes:
                 missing = excess(workload.replicas(self._dead), workload.quota_bytes) or missing
         if missing is None and self._has_namespaces:

@@ -131,13 +131,14 @@ class Workload:
                 found.append(group if group is not None and group.raft.node == member else None)
         return found
 
+    def has_leader(self, gone: Container[NodeId]) -> bool:
+        return any(group is not None and group.leads for group in self.replicas(gone))
+
     def has_converged(self, gone: Container[NodeId]) -> bool:
-        """Whether the other members have applied all committed entries, and have a leader."""
-        last, replicas = self.inspector.committed.last, self.replicas(gone)
-        return (
-            not self.inspector.configuration.is_joint
-            and any(group is not None and group.leads for group in replicas)
-            and all(group is not None and group.machine.applied == last for group in replicas)
+        """Whether the other members have applied all committed entries."""
+        last = self.inspector.committed.last
+        return not self.inspector.configuration.is_joint and all(
+            group is not None and group.machine.applied == last for group in self.replicas(gone)
         )
 
     def compare_contents(self, gone: Container[NodeId]) -> None:
