@@ -15,6 +15,7 @@ from tools.sim.actors import versions
 from tools.sim.namespaces import eviction
 from tools.sim.plan import KINDS, Plan
 from tools.sim.simulation import Outcome, Simulation
+from tools.sim.without_checkpoints import WithoutCheckpoints
 
 ROOT = Path(__file__).parents[2]
 EVENTS = 3000
@@ -102,6 +103,15 @@ def test_an_old_node_that_was_never_a_learner_may_be_a_voter() -> None:
     around.operators.added_as_voters = set()
     mixed.check(new)
     around.failed.assert_called_once()
+
+
+@pytest.mark.slow
+def test_snapshots_of_rows_keep_the_guarantees() -> None:
+    runs = (WithoutCheckpoints(Plan(seed, EVENTS)).run().counts for seed in range(14))
+    counts = sum(runs, Counter[str]())
+
+    assert counts["snapshot completed"] > 10
+    assert counts["snapshot completed with files"] == 0
 
 
 @pytest.mark.slow

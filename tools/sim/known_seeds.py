@@ -104,7 +104,7 @@ KNOWN_SEEDS: Final = {
     "skip-the-read-index": 0,
     "skip-what-a-snapshot-brings": 6,
     "stage-files-without-a-sync": 0,
-    "stage-without-a-sync": 580,
+    "stage-without-a-sync": 38,
     "step-for-an-earlier-member": 194,
     "sweep-what-the-proposer-has-seen": 0,
     "sync-covers-a-later-vote": 6,

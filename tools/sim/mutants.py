@@ -62,6 +62,7 @@ from tools.sim.long_transfers import LongTransfers
 from tools.sim.namespaces import guards
 from tools.sim.plan import Plan
 from tools.sim.simulation import Simulation, Violation
+from tools.sim.without_checkpoints import WithoutCheckpoints
 from tools.sim.workload import PATTERNS, kind_of_programs
 
 MOST_SEEDS: Final = 2000
@@ -321,6 +322,7 @@ MUTANTS: Final = (
         Snapshots,
         "_stage_rows",
         _stage_without_a_sync,
+        simulation=WithoutCheckpoints,
     ),
     Mutant(
         "refuse-what-is-in-doubt",
