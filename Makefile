@@ -1,17 +1,18 @@
 # `make demo` and `make test` install everything that they need.
 #
-# Requirements: make, and Python 3.11 to 3.14. The virtual environment .venv has the versions in
+# Requirements: make, and Python 3.14. The virtual environment .venv has the versions in
 # constraints.txt. Each target installs only the extra of pyproject.toml that it needs.
 # This file must also work with the tools of macOS: GNU make 3.81, and sed and awk from BSD.
 
-PYTHON ?= python3
+PYTHON_VERSION := $(shell cat .python-version)
+PYTHON ?= python$(PYTHON_VERSION)
 VENV := .venv
 BIN := $(VENV)/bin
 SOURCES := client node tests tools deploy examples
 TYPED := client node deploy examples tests/typing
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo diagrams demo-picture console-picture performance-chart shop test test-slow test-serial test-release test-all test-container test-kubelet test-outside coverage test-newest test-newest-grpc test-lowest test-django-6 test-python-3-14 test-python-3-15 test-wheels test-windows test-arm chaos check format proto sync sim sim-mutants model bench bench-peers bench-datacenter bench-fleet bench-overload bench-expiry drill docs surface release lock clean
+.PHONY: help setup demo diagrams demo-picture console-picture performance-chart shop test test-slow test-serial test-release test-all test-container test-kubelet test-outside coverage test-newest test-lowest test-python-3-15 test-wheels test-windows test-arm chaos check format proto sync sim sim-mutants model bench bench-peers bench-datacenter bench-fleet bench-overload bench-expiry drill docs surface release lock clean
 
 # `make help` prints each line that begins with "##@" as a heading, and each target with "##".
 ##@ Getting started
@@ -19,17 +20,15 @@ TYPED := client node deploy examples tests/typing
 help:  ## Show this list
 	@awk -F ':.*## ' '/^##@ / { printf "\n%s\n", substr($$0, 5) } /^[a-z0-9-]+:.*## / { printf "  make %-19s%s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-# The rocksdict of constraints.txt has wheels for these versions of Python, and no source package.
-HAS_WHEELS := (3, 11) <= sys.version_info < (3, 15) and "t" not in sys.abiflags
+# The rocksdict of constraints.txt has no wheel for a newer Python, and no source package.
+HAS_WHEELS := sys.version_info[:2] == (3, 14) and "t" not in sys.abiflags
 
 $(BIN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit(not ($(HAS_WHEELS)))' || { \
-		echo "kvorum needs Python 3.11 or newer, and rocksdict has no wheel for Python 3.15 or for free threading."; \
-		echo "Install Python 3.11, 3.12, 3.13 or 3.14, and name it: make $(MAKECMDGOALS) PYTHON=python3.14"; \
+		echo "The nodes need Python 3.14, because rocksdict has no wheel for Python 3.15 or for free threading."; \
+		echo "Install it, and name it if necessary: make $(MAKECMDGOALS) PYTHON=/path/to/python3.14"; \
 		exit 1; } >&2
 	$(PYTHON) -m venv $(VENV)
-	@# A newer pip is twice as fast as that of Python 3.11, but optional.
-	-$(BIN)/python -m pip install --quiet --upgrade pip
 
 # Most modules of the packages are never imported, so Python compiles the others at their first use.
 unexport PYTHONDONTWRITEBYTECODE
@@ -52,7 +51,7 @@ shop: $(call with,examples)  ## Start the example, a bookshop, with a worker and
 ##@ Checks and tests
 
 # Biome formats and lints the TypeScript. Only continuous integration insists on npm.
-BIOME_VERSION := 2.6.12
+BIOME_VERSION := 2.6.13
 BIOME := $(VENV)/biome-$(BIOME_VERSION)/node_modules/.bin/biome
 WITH_BIOME := $(if $(or $(REQUIRE_NPM),$(shell command -v npm)),$(BIOME))
 biome = $(if $(WITH_BIOME),$(BIOME) check --error-on-warnings $(1),\
@@ -118,8 +117,6 @@ test-release: $(call with,test-all)  ## Run the long checks that continuous inte
 	@$(MAKE) --silent $(PROGRAMS)
 	KUBERNETES_PROGRAMS=$(abspath $(PROGRAMS)) $(BIN)/python -m pytest $(PYTEST_OPTIONS) $(RELEASE_TESTS)
 	$(MAKE) test-lowest
-	$(MAKE) test-python-3-14
-	$(MAKE) test-python-3-15
 	$(MAKE) test-wheels
 	$(MAKE) test-windows
 	$(MAKE) test-arm
@@ -166,16 +163,6 @@ test-newest:  ## Run all tests with the newest versions of all packages, in a se
 	.venv-newest/bin/python -m pytest $(PYTEST_OPTIONS)
 	.venv-newest/bin/python -m pytest $(SERIAL_TEST)
 
-# These tests depend on how gRPC handles forks, threads and the end of a process.
-GRPC_TESTS := $(patsubst %,tests/client/base/test_%.py,forks gevent shutdown event_loops instrumentation unannounced_forks) \
-	tests/client/transport/test_blocking_sessions.py
-
-test-newest-grpc: $(call with,test-all)  ## Run the tests of forks, threads and shutdown with the newest grpcio and protobuf
-	rm -rf $(VENV)/newest
-	$(BIN)/python -m pip install --quiet --no-warn-conflicts --target $(VENV)/newest grpcio grpcio-health-checking grpcio-reflection 'protobuf<8'
-	@ls $(VENV)/newest | grep -E '^(grpcio|protobuf)-'
-	PYTHONPATH=$(abspath $(VENV)/newest) $(BIN)/python -m pytest $(PYTEST_OPTIONS) $(GRPC_TESTS)
-
 LOWEST := $(VENV)/lowest
 # These tests depend most on other packages. Sessions have asynchronous methods since Django 5.1.
 # An old msgpack accepts one of the damaged values, a timestamp with too many nanoseconds.
@@ -195,7 +182,7 @@ LOWEST_TESTS := tests/integrations tests/_tools/console/test_app.py tests/_tools
 
 # If two bounds contradict each other, uv says so at once, while pip searches for many minutes.
 # Warnings are ignored, because the old packages use deprecated parts of their newest dependencies.
-test-lowest:  ## Run some tests with the lowest versions that pyproject.toml allows; use Python 3.11
+test-lowest:  ## Run some tests with the lowest versions that pyproject.toml allows
 	$(PYTHON) -m venv --clear $(LOWEST)
 	sed -n 's/^ *"\([A-Za-z0-9_.-]*\)>=\([0-9.]*\).*/\1==\2/p' pyproject.toml > $(LOWEST)/constraints.txt
 	$(LOWEST)/bin/python -m pip install --quiet uv
@@ -203,32 +190,15 @@ test-lowest:  ## Run some tests with the lowest versions that pyproject.toml all
 		--constraint $(LOWEST)/constraints.txt --editable '.[test,reload]'
 	$(LOWEST)/bin/python -m pytest $(PYTEST_OPTIONS) -W ignore $(LOWEST_TESTS)
 
-# Python 3.11 cannot run Django 6, so constraints.txt has Django 5.2 and the package django-tasks.
-DJANGO_6 := $(VENV)/django-6
-
-test-django-6:  ## Run the tasks and the project of docs/django.md with Django 6; needs PYTHON=python3.12 or newer
-	$(PYTHON) -m venv --clear $(DJANGO_6)
-	grep -iv '^django' constraints.txt > $(DJANGO_6)/constraints.txt
-	$(DJANGO_6)/bin/python -m pip install --quiet --no-compile --constraint $(DJANGO_6)/constraints.txt --editable '.[node]' \
-		'django==6.*' gunicorn httpx hypothesis pytest pytest-asyncio pytest-timeout pytest-xdist
-	$(DJANGO_6)/bin/python -m pytest $(PYTEST_OPTIONS) tests/integrations/test_django_tasks.py \
-		tests/e2e/web/test_django_project.py::test_the_project_of_the_manual
-
-PYTHON_3_14 := $(VENV)/python-3.14/bin/python
 PYTHON_3_15 := $(VENV)/python-3.15/bin/python
 
-$(PYTHON_3_14) $(PYTHON_3_15): $(VENV)/python-%/bin/python: | $(BIN)/python
-	micromamba create --quiet --yes --prefix $(abspath $(VENV)/python-$*) --channel conda-forge python=$* pip
-
-# The patterns inspect functions, annotations and types, which change with each version of Python.
-test-python-3-14: $(PYTHON_3_14)  ## Run all tests of the patterns and integrations on the newest Python that runs a node
-	$(PYTHON_3_14) -m pip install --quiet --no-compile --prefer-binary --constraint constraints.txt --editable '.[test-all]'
-	$(PYTHON_3_14) -m pytest $(PYTEST_OPTIONS) tests/patterns tests/integrations
+$(PYTHON_3_15): | $(BIN)/python
+	micromamba create --quiet --yes --prefix $(abspath $(VENV)/python-3.15) --channel conda-forge python=3.15 pip
 
 # Only the client runs on Python 3.15. The tests and their nodes use the usual environment.
 test-python-3-15: $(call with,test) $(PYTHON_3_15)  ## Run the programs of the manual with the client on Python 3.15
 	$(PYTHON_3_15) -m pip install --quiet --prefer-binary --editable . django fastapi
-	PYTHON_3_15=$(abspath $(PYTHON_3_15)) $(BIN)/python -m pytest tests/e2e/local/test_python_3_15.py
+	PYTHON_3_15=$(abspath $(PYTHON_3_15)) $(BIN)/python -m pytest $(REPORT) tests/e2e/local/test_python_3_15.py
 
 ##@ Tests of other platforms
 
@@ -240,11 +210,11 @@ WHEEL_PLATFORMS := aarch64-manylinux_2_28 x86_64-unknown-linux-musl aarch64-unkn
 	aarch64-apple-darwin x86_64-apple-darwin x86_64-pc-windows-msvc
 
 test-wheels: $(BIN)/uv  ## Check that constraints.txt has wheels for ARM, Alpine, macOS and Windows
-	@for platform in $(WHEEL_PLATFORMS); do for version in 3.11 3.12 3.13 3.14; do \
-		echo "$$platform, Python $$version"; \
-		$(BIN)/uv pip compile --quiet --system-certs --python-platform $$platform --python-version $$version --only-binary :all: \
+	@for platform in $(WHEEL_PLATFORMS); do \
+		echo "$$platform"; \
+		$(BIN)/uv pip compile --quiet --system-certs --python-platform $$platform --python-version $(PYTHON_VERSION) --only-binary :all: \
 			--constraint constraints.txt --extra test --extra reload pyproject.toml >/dev/null || exit 1; \
-	done; done
+	done
 
 # Arguments: the platform, and the tests that run in its emulator.
 define emulate
@@ -363,13 +333,12 @@ release: $(call with,test)  ## Set the VERSION=1.2.0, build the packages, and re
 	$(BIN)/python -m tools.releases.release '$(VERSION)'
 	@$(MAKE) --silent $<
 
-lock: ## Update constraints.txt to the newest allowed versions; use Python 3.11
-	$(PYTHON) -c 'import sys; sys.exit(sys.version_info[:2] != (3, 11) and "the versions must work with Python 3.11: use that one")'
+lock: ## Update constraints.txt to the newest allowed versions
 	$(PYTHON) -m venv --clear .venv-lock
-	grep -E '^(#|grpcio)' constraints.txt > .venv-lock/kept
-	.venv-lock/bin/python -m pip install --quiet --constraint .venv-lock/kept '.[dev]' 'protobuf<7'
+	grep '^#' constraints.txt > .venv-lock/kept
+	.venv-lock/bin/python -m pip install --quiet --no-compile '.[dev]'
 	.venv-lock/bin/python -m pip freeze --exclude kvorum > .venv-lock/frozen
-	sed -e '/^grpcio/d' -e 's/^cryptography==.*/&; $(NOT_INTEL_MAC)/' .venv-lock/frozen >> .venv-lock/kept
+	sed 's/^cryptography==.*/&; $(NOT_INTEL_MAC)/' .venv-lock/frozen >> .venv-lock/kept
 	mv .venv-lock/kept constraints.txt
 	rm -rf .venv-lock
 

@@ -530,7 +530,7 @@ def main() -> int:
             err.print(f"[bold red]error:[/] {escape(str(error))}")
             err.print(cluster.run("cluster logs").stdout, markup=False)
             return 1
-        except (KeyboardInterrupt, asyncio.CancelledError):
+        except KeyboardInterrupt, asyncio.CancelledError:
             err.print("[bold red]error:[/] interrupted")
             return INTERRUPTED
         finally:

@@ -18,12 +18,15 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        job: [check, test, newest-grpc, django-6, newcomer]
+        job: [check, test, python-3-15, newcomer]
     steps:
       - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # The tests of compatibility run earlier releases.
           persist-credentials: false
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none

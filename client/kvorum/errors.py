@@ -647,8 +647,8 @@ def how_to_install(extra: str) -> str:
     if extra == "node" and (has_no_gil or sys.version_info >= (3, 15)):
         python = "free threading" if has_no_gil else f"Python 3.{sys.version_info[1]}"
         return (
-            f"the extra `node` needs rocksdict, which has no wheel for {python}. Use Python 3.11 "
-            "to 3.14: run python3.14 -m venv .venv-node && .venv-node/bin/pip install '.[node]' "
+            f"the extra `node` needs rocksdict, which has no wheel for {python}. Use Python 3.14: "
+            "run python3.14 -m venv .venv-node && .venv-node/bin/pip install '.[node]' "
             "in a checkout of kvorum, and use the programs in .venv-node/bin. This Python can "
             "still connect to a cluster"
         )

@@ -76,7 +76,7 @@ def below(prefix: str, text: str) -> str:
         key = prefix + escape(text)
         if len(key.encode("utf-8", "surrogateescape")) <= limits.MAX_KEY_BYTES:
             return key
-    except (InvalidArgument, UnicodeEncodeError):
+    except InvalidArgument, UnicodeEncodeError:
         if not _is_str(text):
             raise
     from hashlib import sha256  # noqa: PLC0415 - it would slow down `import kvorum` by a tenth

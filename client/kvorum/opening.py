@@ -1,14 +1,14 @@
 """`kvorum.open` and `kvorum.open_sync`."""
 
-# ruff: noqa: A001 - the public API has arguments with the names `type` and `timeout`
+from __future__ import annotations
 
+# ruff: noqa: A001 - the public API has arguments with the names `type` and `timeout`
 import os
 from collections.abc import Generator
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from kvorum import limits
-from kvorum._base.platform.fork_handlers import import_grpc
 from kvorum._base.protocol.namespaces import DEFAULT
 from kvorum._base.protocol.switches import BLOCKING_SESSIONS_VARIABLE, HELPER_VARIABLE, read_switch
 from kvorum._base.threads.clean_up import running_for, wait_briefly
@@ -43,8 +43,8 @@ class Opening(KV):
         target: Target,
         timeout: float,
         codec: ValueType,
-        tls: "TLS | str | os.PathLike[str] | bool | None" = None,
-        token: "TokenSource | None" = None,
+        tls: TLS | str | os.PathLike[str] | bool | None = None,
+        token: TokenSource | None = None,
         *,
         history: Duration = limits.DEFAULT_HISTORY_SECONDS,
         exclusive: bool = False,
@@ -121,8 +121,8 @@ def _opener(
     target: Target,
     namespace: str,
     timeout: float,
-    tls: "TLS | str | os.PathLike[str] | bool | None",
-    token: "TokenSource | None",
+    tls: TLS | str | os.PathLike[str] | bool | None,
+    token: TokenSource | None,
     *,
     history: Duration,
     exclusive: bool,
@@ -138,7 +138,6 @@ def _opener(
     read_switch(BLOCKING_SESSIONS_VARIABLE, default=True)  # Later, no caller would get the error.
 
     async def open_backend() -> RootBackend:
-        import_grpc()
         if isinstance(place, Cluster):
             from kvorum._base.security.connection import Security  # noqa: PLC0415 - slow
             from kvorum._transport.cluster.backend import ClusterBackend  # noqa: PLC0415 - slow
@@ -176,8 +175,8 @@ def open(
     timeout: float = limits.DEFAULT_TIMEOUT_SECONDS,
     type: ValueType = "json",
     consistency: Consistency = "linearizable",
-    tls: "TLS | str | os.PathLike[str] | bool | None" = None,
-    token: "TokenSource | None" = None,
+    tls: TLS | str | os.PathLike[str] | bool | None = None,
+    token: TokenSource | None = None,
     history: Duration = limits.DEFAULT_HISTORY_SECONDS,
     exclusive: bool = False,
     helper: bool = False,
@@ -261,8 +260,8 @@ def open_sync(
     timeout: float = limits.DEFAULT_TIMEOUT_SECONDS,
     type: ValueType = "json",
     consistency: Consistency = "linearizable",
-    tls: "TLS | str | os.PathLike[str] | bool | None" = None,
-    token: "TokenSource | None" = None,
+    tls: TLS | str | os.PathLike[str] | bool | None = None,
+    token: TokenSource | None = None,
     history: Duration = limits.DEFAULT_HISTORY_SECONDS,
     exclusive: bool = False,
     helper: bool = False,

@@ -62,7 +62,7 @@ class SyncKV(BlockingKV):
             raise
 
     @staticmethod
-    def _sharing(kv: KV) -> "SyncKV":
+    def _sharing(kv: KV) -> SyncKV:
         """See `toolkit.sync_store`."""
         connection, thread = kv._backend.connection.for_threads()  # noqa: SLF001 - the same store
         return _Derived(kv._derive(kv._backend.through(connection)), thread)  # noqa: SLF001 - as above
@@ -79,15 +79,15 @@ class SyncKV(BlockingKV):
         """
         return SyncKeyLease(self._inner.lease(ttl, cancel=cancel), self)
 
-    def namespace(self, name: str) -> "SyncKV":
+    def namespace(self, name: str) -> SyncKV:
         """Return a store for another namespace, as `KV.namespace` does. It shares the thread."""
         return _Derived(self._inner.namespace(name), self._thread)
 
-    def partition(self, key: Key) -> "SyncKV":
+    def partition(self, key: Key) -> SyncKV:
         """Return a store for the partition that has the key, as `KV.partition` does."""
         return _Derived(self._inner.partition(key), self._thread)
 
-    def partitions(self, *, timeout: float | None = None) -> Sequence["SyncKV"]:
+    def partitions(self, *, timeout: float | None = None) -> Sequence[SyncKV]:
         """Return a store for each partition, as `KV.partitions` does."""
         stores = self._run_here(self._inner.partitions(timeout=timeout))
         return [self if kv is self._inner else _Derived(kv, self._thread) for kv in stores]

@@ -3,9 +3,8 @@
 #
 #     docker build --file deploy/docker/Dockerfile --tag kvorum:0.13.0 .
 
-# The tested base image. Its Python is built with profile-guided and link-time optimization. With
-# Python 3.14, kvorum would need a newer and slower grpcio.
-ARG PYTHON=python:3.13-slim-trixie
+# The tested base image. Its Python is built with profile-guided and link-time optimization.
+ARG PYTHON=python:3.14-slim-trixie
 
 FROM ${PYTHON} AS build
 WORKDIR /src

@@ -99,7 +99,7 @@ class Figures:
     reads: int = 0
     slowest_seconds: float = 0.0
 
-    def add(self, other: "Figures") -> None:
+    def add(self, other: Figures) -> None:
         self.writes += other.writes
         self.reads += other.reads
         self.slowest_seconds = max(self.slowest_seconds, other.slowest_seconds)
@@ -214,7 +214,7 @@ async def put_to_work(target: str, writers: int, seconds: float | None, out: Con
     return _judge(workload, time.monotonic() - began, out)
 
 
-async def _wait(stop: asyncio.Event, working: "asyncio.Task[None]", seconds: float | None) -> None:
+async def _wait(stop: asyncio.Event, working: asyncio.Task[None], seconds: float | None) -> None:
     stopped = asyncio.create_task(stop.wait())
     await asyncio.wait({stopped, working}, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
     stopped.cancel()
@@ -298,7 +298,7 @@ def main() -> int:
     except KvorumError as error:
         print_error(str(error))
         return 1
-    except (KeyboardInterrupt, asyncio.CancelledError):
+    except KeyboardInterrupt, asyncio.CancelledError:
         print_error("interrupted")
         return INTERRUPTED
 

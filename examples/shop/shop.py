@@ -235,7 +235,7 @@ class Shop:
         for number, line in enumerate(text.strip().splitlines(), 1):
             try:
                 book, left = _read_book(line)
-            except (ArithmeticError, ValueError):
+            except ArithmeticError, ValueError:
                 raise InvalidArgument(
                     f"line {number} is not: title; author; price; stock, with numbers from 0"
                 ) from None

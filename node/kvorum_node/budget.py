@@ -92,7 +92,7 @@ class Share:
     """A part of a budget, in which bytes can be reserved. For one event loop."""
 
     def __init__(
-        self, limit: str, budget_bytes: int, shares: "list[Share]", watches: WatchMemory
+        self, limit: str, budget_bytes: int, shares: list[Share], watches: WatchMemory
     ) -> None:
         """Join the `shares` of a budget. `limit` names the most that this share may ever use.
 
@@ -137,18 +137,18 @@ class Share:
         excess = max(0, maximum // 4 - 16 * size_bytes)
         return not reserved or reserved + size_bytes <= maximum + excess
 
-    def reserve(self, size_bytes: int) -> "Reservation":
+    def reserve(self, size_bytes: int) -> Reservation:
         """Reserve bytes. Raises Overloaded if there is no room, or if they would delay others."""
         if (self._waiting and size_bytes > limits.MAX_BATCH_BYTES) or not self.has_room(size_bytes):
             raise self._overloaded()
         return self.take(size_bytes)
 
-    def take(self, size_bytes: int) -> "Reservation":
+    def take(self, size_bytes: int) -> Reservation:
         """Reserve bytes that are already in memory, even beyond the budget."""
         self.reserved_bytes += size_bytes
         return Reservation(self, size_bytes)
 
-    def wait(self, size_bytes: int, *, timeout_seconds: float) -> "asyncio.Future[Reservation]":
+    def wait(self, size_bytes: int, *, timeout_seconds: float) -> asyncio.Future[Reservation]:
         """Reserve bytes as soon as there is room, in the order of the requests.
 
         The future fails with Overloaded after the timeout. It may be cancelled.
@@ -161,7 +161,7 @@ class Share:
         self.admit()
         return future
 
-    async def acquire(self, size_bytes: int, *, timeout_seconds: float) -> "Reservation":
+    async def acquire(self, size_bytes: int, *, timeout_seconds: float) -> Reservation:
         """Like `wait`, for a task that may be cancelled."""
         request = self.wait(size_bytes, timeout_seconds=timeout_seconds)
         try:
@@ -181,7 +181,7 @@ class Share:
                     future.set_result(share.take(size_bytes))
                 waiting.popleft()
 
-    def _expire(self, future: "asyncio.Future[Reservation]") -> None:
+    def _expire(self, future: asyncio.Future[Reservation]) -> None:
         if not future.done():
             future.set_exception(self._overloaded())
         self.admit()
@@ -229,7 +229,7 @@ class Reservation:
         self.resize(0)
 
 
-def give_up(request: "asyncio.Future[Reservation] | None") -> None:
+def give_up(request: asyncio.Future[Reservation] | None) -> None:
     """End a `Share.wait`, and release its bytes if it has got them already."""
     if request and not (request.cancel() or request.cancelled() or request.exception()):
         request.result().release()

@@ -136,7 +136,7 @@ class EmbeddedNode(EmbeddedGroup):
     @classmethod
     async def open(
         cls, directory: Path | None, *, history_seconds: float = limits.DEFAULT_HISTORY_SECONDS
-    ) -> "EmbeddedNode":
+    ) -> EmbeddedNode:
         """Open the store in the directory, or create one in memory if it is None.
 
         Old revisions can be read for `history_seconds`.
@@ -207,7 +207,7 @@ class EmbeddedNode(EmbeddedGroup):
 
     async def save_snapshot(
         self, max_format: int, namespace: str = ""
-    ) -> AsyncGenerator[SaveSnapshotResponse, None]:
+    ) -> AsyncGenerator[SaveSnapshotResponse]:
         """Export all acknowledged data of a group, including entries that a crash left in the log.
 
         Raises: see Backups.save; DeadlineExceeded if it takes too long to apply the log.

@@ -146,7 +146,7 @@ def waited_seconds(root: Path = Path("/")) -> float:
     """The total time in which this thread was ready to run, but had no core. 0 if it is unknown."""
     try:
         return int((root / "proc/thread-self/schedstat").read_bytes().split()[1]) / 1e9
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return 0.0
 
 
@@ -155,7 +155,7 @@ def _allowed_cores(root: Path) -> float:
     try:
         mask = (root / "proc/self/status").read_bytes().split(b"\nCpus_allowed:")[1].split()[0]
         return int(mask.replace(b",", b""), 16).bit_count() or math.inf
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return math.inf
 
 
@@ -185,6 +185,6 @@ def _limit_files(root: Path, line: str) -> Sequence[Sequence[Path]]:
 def _read_limit(files: Sequence[Path]) -> float:
     try:  # Without a limit, the quota is "max" or -1.
         quota, period = map(int, b" ".join(map(Path.read_bytes, files)).split())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return math.inf
     return quota / period if quota > 0 else math.inf

@@ -53,9 +53,9 @@ class Histogram:
         self._counts[bisect_left(self.bounds, value)] += times
         self.total += value * times
 
-    def add(self, other: "Histogram") -> None:
+    def add(self, other: Histogram) -> None:
         """Include the values of a histogram with the same bounds."""
-        self._counts = list(map(add, self._counts, other._counts))  # noqa: SLF001 - same class
+        self._counts = list(map(add, self._counts, other._counts, strict=False))
         self.total += other.total
 
     @property
@@ -104,7 +104,7 @@ class Calls:
         self.refused += count
 
     @classmethod
-    def sum_of(cls, parts: Iterable["Calls"]) -> "Calls":
+    def sum_of(cls, parts: Iterable[Calls]) -> Calls:
         total = cls()
         for part in parts:
             total.seconds.add(part.seconds)

@@ -24,7 +24,7 @@ FAULTS = (
 RUN_SECONDS = 240
 
 
-def chaos(*arguments: str) -> "subprocess.CompletedProcess[str]":
+def chaos(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [sys.executable, "-m", "tools.chaos", *arguments],
         cwd=Path(__file__).parents[2],

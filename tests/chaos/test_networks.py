@@ -122,7 +122,7 @@ async def test_some_packets_are_lost_and_some_arrive(spaces: NetworkNamespaces) 
     assert 5 < len(arrived) < 95
 
 
-def sleep_in(prefix: Sequence[str]) -> "subprocess.Popen[bytes]":
+def sleep_in(prefix: Sequence[str]) -> subprocess.Popen[bytes]:
     """Start a process, and return when it has entered its network namespace."""
     command = [*prefix, "sh", "-c", "echo inside; exec sleep 600"]
     process = subprocess.Popen(command, stdout=subprocess.PIPE)

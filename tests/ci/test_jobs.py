@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reas
 MAKEFILE = f"""
 check setup:
 \t@test ! -e $@.fails
-test test-slow test-serial test-kubelet test-container test-newest-grpc test-django-6:
+test test-slow test-serial test-kubelet test-container test-python-3-15:
 \t@echo "selected $@ $(ONLY)"
 \t@{sys.executable} -m pytest -q -p no:kvorum $(REPORT) small
 """
@@ -40,9 +40,10 @@ def copy(tmp_path: Path) -> Path:
         shutil.copytree(ROOT / folder, tmp_path / folder)
     for folder in "bin", "small":
         (tmp_path / folder).mkdir()
+    shutil.copy(ROOT / ".python-version", tmp_path)
     (tmp_path / "Makefile").write_text(MAKEFILE)
     (tmp_path / "small/test_small.py").write_text(TESTS)
-    scripts = {".ci/require-history": "", "bin/dpkg": "", "bin/npm": ""}
+    scripts = {".ci/require-history": "", "bin/dpkg": ""}
     for name, body in (scripts | {"bin/micromamba": 'mkdir -p "$5"'}).items():
         (tmp_path / name).write_text(f"#!/bin/sh\n{body}\n")
         (tmp_path / name).chmod(0o755)

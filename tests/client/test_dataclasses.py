@@ -23,7 +23,7 @@ class Order:
     id: UUID
     at: datetime
     total: Decimal
-    parts: tuple["Order", ...] = ()
+    parts: tuple[Order, ...] = ()
 
 
 @dataclass

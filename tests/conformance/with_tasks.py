@@ -27,7 +27,7 @@ async def concurrently(work: Callable[[Any], Awaitable[T]], arguments: Iterable[
 
 
 @asynccontextmanager
-async def meanwhile(work: Callable[[], Awaitable[T]]) -> AsyncIterator["asyncio.Future[T]"]:
+async def meanwhile(work: Callable[[], Awaitable[T]]) -> AsyncIterator[asyncio.Future[T]]:
     """Run the function during the block. The end of the block waits for its outcome."""
     future = asyncio.ensure_future(work())
     try:

@@ -14,15 +14,18 @@ from tests.support.releases import PREVIOUS, extract
 IMAGE: Final = f"localhost/kvorum:{kvorum.__version__}"
 PREVIOUS_IMAGE: Final = "localhost/kvorum:previous"
 BASE: Final = f"docker.io/library/{pairs('ARG')['PYTHON']}"
-PACKAGES: Final = ("python-is-python3", "python3-pip")
-PATH: Final = "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+PATH: Final = "/opt/python/bin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
 def build_image(podman: Podman, directory: Path) -> None:
-    """Build the Dockerfile. A Debian system takes the place of its base image."""
-    suite = BASE.rpartition("-")[2]  # python:3.13-slim-trixie
+    """Build the Dockerfile. Debian with the Python of conda-forge takes the place of its base."""
+    version, _, suite = BASE.partition(":")[2].split("-")  # python:3.14-slim-trixie
     archive = directory / "base.tar"
-    options = ("--variant=minbase", f"--include={','.join(PACKAGES)}")
+    python = (
+        'micromamba create --quiet --yes --prefix "$1/opt/python" --relocate-prefix /opt/python '
+        f"--always-copy --channel conda-forge python={version} pip"
+    )
+    options = ("--variant=minbase", f"--customize-hook={python}")
     run("mmdebstrap", *options, suite, archive, _mirror())  # It is faster than debootstrap.
     podman("import", "--change", f"ENV PATH={PATH}", archive, BASE)
     _build(podman, IMAGE, DOCKERFILE, ROOT)

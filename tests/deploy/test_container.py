@@ -104,14 +104,14 @@ class Compose:
             place = f"{network}-{name if name in NODES else 'hub'}"
             self._sandboxes[name] = sandbox(directory / f"root-{name}", place, hosts, mounts)
 
-    def up(self, name: str) -> "subprocess.Popen[bytes]":
+    def up(self, name: str) -> subprocess.Popen[bytes]:
         start = started(name)
         process = subprocess.Popen([*self._sandboxes[name], *start.command], env=start.environment)
         self._stack.enter_context(process)
         self._stack.callback(process.kill)
         return process
 
-    def execute(self, name: str, *command: str) -> "subprocess.CompletedProcess[bytes]":
+    def execute(self, name: str, *command: str) -> subprocess.CompletedProcess[bytes]:
         inside, environment = [*self._sandboxes[name], *command], started(name).environment
         return subprocess.run(inside, env=environment, stdout=subprocess.PIPE, check=False)
 

@@ -19,10 +19,10 @@ def pins(name: str, **environment: str) -> list[str]:
     ]
 
 
-@pytest.mark.parametrize("suffix", ["", "-health-checking", "-reflection", "-tools"])
-def test_python_3_14_gets_a_grpcio_with_wheels(suffix: str) -> None:
-    assert pins(f"grpcio{suffix}", python_version="3.13") == ["==1.74.0"]
-    assert pins(f"grpcio{suffix}", python_version="3.14") == ["==1.76.0"]
+def test_the_package_and_the_image_have_the_python_of_the_checkout() -> None:
+    version = (ROOT / ".python-version").read_text().strip()
+    assert f'requires-python = ">={version}"' in (ROOT / "pyproject.toml").read_text()
+    assert f"ARG PYTHON=python:{version}-" in (ROOT / "deploy/docker/Dockerfile").read_text()
 
 
 def test_an_intel_mac_can_choose_a_cryptography_with_wheels() -> None:
@@ -31,7 +31,7 @@ def test_an_intel_mac_can_choose_a_cryptography_with_wheels() -> None:
 
 
 @pytest.mark.parametrize(
-    "change", ["version_info = (3, 9, 6)", "version_info = (3, 15, 0)", "abiflags = 't'"]
+    "change", ["version_info = (3, 13, 9)", "version_info = (3, 15, 0)", "abiflags = 't'"]
 )
 def test_make_says_what_to_do_with_another_python(tmp_path: Path, change: str) -> None:
     python = tmp_path / "python.py"
@@ -41,5 +41,5 @@ def test_make_says_what_to_do_with_another_python(tmp_path: Path, change: str) -
         ["make", "demo", *variables], cwd=ROOT, capture_output=True, text=True, check=False
     )
     assert ran.returncode != 0
-    assert "make demo PYTHON=python3.14" in ran.stderr
+    assert "make demo PYTHON=/path/to/python3.14" in ran.stderr
     assert not (tmp_path / "venv").exists()

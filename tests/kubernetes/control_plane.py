@@ -124,7 +124,7 @@ class ControlPlane:
         client = httpx.Client(transport=transport, base_url="http://localhost", timeout=None)
         return self._stack.enter_context(client)
 
-    def run(self, script: str, stdin: str = "") -> "subprocess.CompletedProcess[str]":
+    def run(self, script: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
         """Run commands in the shell of an operator, until one of them fails."""
         environment = {
             "PATH": f"{Path(program('kubectl')).parent}:{PATH}",

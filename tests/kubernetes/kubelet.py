@@ -190,7 +190,7 @@ class Pod:
                 error = f"OOMKilled: the command needed {usage.ru_maxrss} KiB"
             return error, out.read_bytes(), err.read_bytes()
 
-    def _spawn(self, command: list[str], **streams: object) -> "subprocess.Popen[bytes]":
+    def _spawn(self, command: list[str], **streams: object) -> subprocess.Popen[bytes]:
         environment = self._start.environment | {"PATH": PATH}
         return subprocess.Popen([*self._sandbox, *command], env=environment, **streams)
 
@@ -298,7 +298,7 @@ class Pod:
             with urllib.request.urlopen(url, timeout=2):
                 self._ready_until = time.monotonic() + READY_SECONDS
                 return True
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return False
 
     def _report(self, *, is_ready: bool) -> None:

@@ -41,7 +41,7 @@ def plane(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlane]:
         yield plane
 
 
-def apply(plane: ControlPlane, objects: list[Object]) -> "subprocess.CompletedProcess[str]":
+def apply(plane: ControlPlane, objects: list[Object]) -> subprocess.CompletedProcess[str]:
     return plane.run(
         "kubectl apply -n kvorum --dry-run=server --validate=strict --warnings-as-errors -f -",
         yaml.safe_dump_all(item for item in objects if item["apiVersion"] not in OF_OPERATORS),

@@ -42,7 +42,7 @@ class History:
         checks: Sequence[Check] = (),
         invoked: float | None = None,
         returned: float | None = None,
-    ) -> "History":
+    ) -> History:
         start = 2.0 * len(self.operations) if invoked is None else invoked
         end = start + 1 if returned is None else returned
         request = Transaction(steps, tuple(checks))

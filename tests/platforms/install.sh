@@ -9,7 +9,7 @@ set -euo pipefail
 platform=$1
 home=$(realpath --canonicalize-missing "$2")
 cd "$(dirname "$0")/../.."
-version=3.13
+version=$(cat .python-version)
 
 debian_packages() {
     dpkg --status "$@" >/dev/null 2>&1 && return

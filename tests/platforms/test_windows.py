@@ -38,7 +38,7 @@ def _in_own_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @contextmanager
-def python(*arguments: str, **options: Any) -> Iterator["subprocess.Popen[str]"]:
+def python(*arguments: str, **options: Any) -> Iterator[subprocess.Popen[str]]:
     """Run Python during the block, and then kill it with all its descendants."""
     with subprocess.Popen([sys.executable, *arguments], text=True, **options) as process:
         try:

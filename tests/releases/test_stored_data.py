@@ -34,7 +34,6 @@ STORED = sorted(path.parent.name for path in RELEASES.glob(f"*/{ARCHIVE}"))
 def unpack(version: str, folder: Path) -> dict[str, dict[str, Any]]:
     """Return the expected description of each store in the archive."""
     with tarfile.open(RELEASES / version / ARCHIVE) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
         archive.extractall(folder)
     return json.loads((folder / "expected.json").read_text())
 

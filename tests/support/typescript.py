@@ -34,7 +34,7 @@ USERS = """(await Collection.open(kv, '{user}', {
 
 def build(directory: Path) -> None:
     """Run the commands of the README. They also compile the files in tests/typescript."""
-    assert shutil.which("npm"), "these tests need Node.js 20.15 or newer, and npm"
+    assert shutil.which("npm"), "these tests need Node.js 26 or newer, and npm"
     python = shutil.ignore_patterns("*.py", "__pycache__")
     shutil.copytree(TESTS, directory / "src/tests", ignore=python)
     [script] = re.findall(r"^    KVORUM=.*\n((?:    .*\n)+)", README, re.M)

@@ -38,7 +38,7 @@ def commonjs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     # TypeScript 5 ignores the field `exports` with `module: commonjs`.
     run(
         root / "project",
-        "npm install --no-audit esbuild@0.25 jest@30 typescript@5.9 @types/node@20",
+        "npm install --no-audit esbuild@0.25 jest@30 typescript@5.9 @types/node@26",
     )
     return root / "project"
 

@@ -43,7 +43,7 @@ class Nodes:
     """A metric that grows with each election."""
 
     @classmethod
-    def of(cls, cluster: LocalCluster) -> "Nodes":
+    def of(cls, cluster: LocalCluster) -> Nodes:
         addresses = [node.address for node in cluster.nodes]
         admins = [node.admin for node in cluster.nodes]
         return cls(addresses, processes_of(cluster), admins, "kvorum_raft_term")

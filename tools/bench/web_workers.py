@@ -31,7 +31,7 @@ class Worker:
         self._kv = views
 
     @classmethod
-    async def of(cls, *, sessions: KV, limits: KV, pages: KV, views: KV) -> "Worker":
+    async def of(cls, *, sessions: KV, limits: KV, pages: KV, views: KV) -> Worker:
         """Each argument is the store of one pattern."""
         return cls(await sessions.partitions(), limits, await pages.partitions(), views)
 
@@ -63,7 +63,7 @@ class Fleet:
         self._idle, self._tokens, self._hot_share = workers, tokens, hot_share
 
     @classmethod
-    async def prepare(cls, workers: list[Worker], hot_share: float) -> "Fleet":
+    async def prepare(cls, workers: list[Worker], hot_share: float) -> Fleet:
         """Store the sessions and pages, and let each client make its first request."""
         tokens = await asyncio.gather(*map(workers[0].log_in, range(USERS)))
         for first in range(0, PAGES, 50):

@@ -93,7 +93,7 @@ class Judgement:
     counters: Counters
     leases: LeaseFigures
     watches: WatchFigures
-    stalls: Mapping[str, "Stall"] = field(default_factory=dict)
+    stalls: Mapping[str, Stall] = field(default_factory=dict)
     """By the name of the fault."""
     near_cache: NearFigures = field(default_factory=NearFigures)
 

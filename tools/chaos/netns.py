@@ -149,7 +149,7 @@ class NetworkNamespaces:
         try:
             self._tc(name, "add", "netem", "delay", "1ms")
             self._tc(name, "del")
-        except (CommandFailedError, FileNotFoundError):
+        except CommandFailedError, FileNotFoundError:
             return "the kernel has no netem"
         return ""
 

@@ -45,7 +45,7 @@ class Job:
         """The JUnit report. It is empty if the job has ended before pytest has written one."""
         try:
             return ET.parse(self.path("xml")).getroot()
-        except (OSError, ET.ParseError):
+        except OSError, ET.ParseError:
             return ET.Element("testsuites")
 
     def failed_tests(self) -> dict[str, str]:

@@ -245,7 +245,7 @@ class Kvorum(Model[Transaction, Response, Store]):
 
     def prepare(
         self, history: Sequence[KvorumOperation]
-    ) -> tuple["Kvorum", Sequence[KvorumOperation]]:
+    ) -> tuple[Kvorum, Sequence[KvorumOperation]]:
         """Add the revisions of unknown writes that were read, and make all others equivalent."""
         writers = Counter(
             (step.key, step.value)

@@ -107,7 +107,7 @@ class Model(ABC, Generic[RequestT, ResponseT, StateT]):
 
     def prepare(
         self, history: Sequence[Operation[RequestT, ResponseT]]
-    ) -> tuple["Model[RequestT, ResponseT, StateT]", Sequence[Operation[RequestT, ResponseT]]]:
+    ) -> tuple[Model[RequestT, ResponseT, StateT], Sequence[Operation[RequestT, ResponseT]]]:
         """Return an equivalent model and history that can be checked faster."""
         return self, history
 

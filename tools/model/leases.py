@@ -33,7 +33,7 @@ def unsigned(lease: int) -> int:
     return lease % 2**64
 
 
-def require_usable(run: "Run", lease: int) -> None:
+def require_usable(run: Run, lease: int) -> None:
     if lease not in _live(run):
         raise Failed(OperationError.LEASE_NOT_FOUND)
     keys = keys_of(lease, run.model.cells)
@@ -41,7 +41,7 @@ def require_usable(run: "Run", lease: int) -> None:
         raise Failed(OperationError.LEASE_DENIED)
 
 
-def operate(run: "Run", operation: Operation, result: OperationResult) -> None:
+def operate(run: Run, operation: Operation, result: OperationResult) -> None:
     match operation.WhichOneof("operation"):
         case "grant_lease":
             lease = operation.grant_lease.id
@@ -74,17 +74,17 @@ def operate(run: "Run", operation: Operation, result: OperationResult) -> None:
             result.list_leases.leases.extend(_described(run, lease) for lease in found[:most])
 
 
-def _live(run: "Run") -> list[int]:
+def _live(run: Run) -> list[int]:
     now_ms = run.model.log_time_ms
     return sorted((n for n, one in run.leases.items() if one.expire_time_ms > now_ms), key=unsigned)
 
 
-def _begin(run: "Run", lease: int, ttl_ms: int) -> LeaseResult:
+def _begin(run: Run, lease: int, ttl_ms: int) -> LeaseResult:
     run.leases[lease] = Lease(ttl_ms, run.model.log_time_ms + ttl_ms)
     return _described(run, lease)
 
 
-def _described(run: "Run", lease: int) -> LeaseResult:
+def _described(run: Run, lease: int) -> LeaseResult:
     ttl_ms, expire_time_ms = run.leases[lease]
     return LeaseResult(
         lease=KeyLease(id=lease, ttl_ms=ttl_ms, expire_time_ms=expire_time_ms),

@@ -48,7 +48,7 @@ class Run:
     """A running transaction."""
 
     def __init__(
-        self, model: "Model", writable: tuple[bytes, ...] | None, *, short_searches: bool
+        self, model: Model, writable: tuple[bytes, ...] | None, *, short_searches: bool
     ) -> None:
         self.short_searches = short_searches
         self.writable = writable

@@ -200,7 +200,7 @@ class Terminal:
                 process.kill()
         return _describe(f"{command} # {number.name}", process.returncode, output)
 
-    def _start(self, command: str) -> "subprocess.Popen[str]":
+    def _start(self, command: str) -> subprocess.Popen[str]:
         words, pipe = [sys.executable, "-m", "kvorum", *self._words(command)], subprocess.PIPE
         return subprocess.Popen(words, stdout=pipe, stderr=pipe, text=True)
 

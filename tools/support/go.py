@@ -10,7 +10,7 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-ETCD_VERSION: Final = "v3.7.4"
+ETCD_VERSION: Final = "v3.7.5"
 ETCD_CLIENT: Final = f"go.etcd.io/etcd/client/v3@{ETCD_VERSION}"
 
 

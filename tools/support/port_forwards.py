@@ -111,7 +111,7 @@ class Link:
                 with closing(server[1]):
                     async with asyncio.TaskGroup() as tasks:
                         self.carry((reader, writer), server, tasks)
-        except* (OSError, asyncio.CancelledError):
+        except* OSError, asyncio.CancelledError:
             pass  # no server listens, one side has disconnected, or the link was cut
         finally:
             self._connections.discard(connection)

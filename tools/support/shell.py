@@ -12,7 +12,7 @@ def command(*arguments: str) -> list[str]:
     return [sys.executable, "-m", "kvorum", *arguments]
 
 
-async def run(*arguments: str) -> "subprocess.CompletedProcess[str]":
+async def run(*arguments: str) -> subprocess.CompletedProcess[str]:
     """Run the command, and wait until it ends."""
     return await asyncio.to_thread(
         subprocess.run,
@@ -31,7 +31,7 @@ async def output(*arguments: str) -> str:
     return ran.stdout
 
 
-def start(arguments: Sequence[str]) -> "subprocess.Popen[str]":
+def start(arguments: Sequence[str]) -> subprocess.Popen[str]:
     """Start the command. The caller must end it."""
     return subprocess.Popen(
         command(*arguments), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True

@@ -14,7 +14,7 @@ from kvorum.errors import InvalidArgument
 class IndexedKeys:
     """The collections of one namespace. All stores that one `open` leads to share them."""
 
-    def __init__(self, reference: str, others: "IndexedKeys | None" = None) -> None:
+    def __init__(self, reference: str, others: IndexedKeys | None = None) -> None:
         self.namespaces: dict[str, dict[bytes, bool]] = others.namespaces if others else {}
         self._names: Final = self.namespaces.setdefault(reference.partition("/")[0], {})
         """For each name, whether an index can depend on a value that is an integer."""

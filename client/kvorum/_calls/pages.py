@@ -81,7 +81,7 @@ async def pages_ahead(read: Callable[[str | None], Coroutine[Any, Any, P]]) -> A
     yield page
 
 
-def _retrieve_error(task: "asyncio.Task[Any]") -> None:
+def _retrieve_error(task: asyncio.Task[Any]) -> None:
     """Retrieve the error, so that asyncio does not log it if the scan has ended early."""
     if not task.cancelled():
         task.exception()

@@ -95,10 +95,10 @@ class Peers:
         """The moment of the last timeout that has opened one of them."""
         self._all = WeakValueDictionary[int, "CircuitBreaker"]()
 
-    def add(self, breaker: "CircuitBreaker") -> None:
+    def add(self, breaker: CircuitBreaker) -> None:
         self._all[now()] = breaker
 
-    def in_this_process(self) -> list["CircuitBreaker"]:
+    def in_this_process(self) -> list[CircuitBreaker]:
         found = (reference() for reference in self._all.valuerefs())
         return [one for one in found if one is not None and not one.stamp.is_inherited()]
 

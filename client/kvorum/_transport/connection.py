@@ -100,7 +100,7 @@ class Connection:
         self._thread = self._thread or thread
         self._wait = self._thread.call
 
-    def for_threads(self) -> "tuple[Connection, LoopThread]":
+    def for_threads(self) -> tuple[Connection, LoopThread]:
         """Return a connection to the same open backend for callers that block, and its thread.
 
         Call this in an event loop that uses the backend. The result must not be closed.

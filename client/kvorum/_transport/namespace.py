@@ -98,7 +98,7 @@ class NamespaceBackend(Backend):
     def is_closed(self) -> bool:
         return self._closed or self.connection.is_closed
 
-    def partition(self, key: bytes) -> "NamespaceBackend":
+    def partition(self, key: bytes) -> NamespaceBackend:
         """Return a backend for the partition of the key.
 
         If this backend already selects a partition, the result selects the same one.
@@ -108,7 +108,7 @@ class NamespaceBackend(Backend):
         other.partition_key = key if self.partition_key is None else self.partition_key
         return other
 
-    def through(self, connection: Connection) -> "NamespaceBackend":
+    def through(self, connection: Connection) -> NamespaceBackend:
         """Return a backend for the same groups that uses a result of `Connection.for_threads`."""
         other = NamespaceBackend(connection, self.reference)
         other._pin, other.partition_key = self._pin, self.partition_key
@@ -212,7 +212,7 @@ class NamespaceBackend(Backend):
             destination, seconds = await self._find(seconds), remaining()
         try:
             return await self._use(destination, work, seconds)
-        except (NamespaceNotFound, CrossPartition):
+        except NamespaceNotFound, CrossPartition:
             if self._pinned_id == destination.namespace.id:
                 raise
         return await self._use(await self._find(remaining(), again=True), work, remaining())

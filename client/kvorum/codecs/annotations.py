@@ -102,7 +102,7 @@ def _inner_types(part: Any) -> list[Any]:
 
 
 def _is_alias(annotation: Any) -> bool:
-    """The class is in `typing` since Python 3.12, and `typing_extensions` has its own."""
+    """`typing` and `typing_extensions` each have a class of this name."""
     return type(annotation).__name__ == "TypeAliasType"
 
 

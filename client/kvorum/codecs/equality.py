@@ -88,7 +88,7 @@ def _has_same_parts(value: Any, other: Any, same: Callable[..., bool], at: Place
     if isinstance(value, _SEQUENCES):
         indexes = count() if isinstance(value, tuple) else repeat(None)
         places = zip(repeat(at), repeat(kind), indexes)
-        return len(value) == len(other) and all(map(same, value, other, places))
+        return len(value) == len(other) and all(map(same, value, other, places, strict=False))
     if isinstance(value, _UNORDERED):
         twins = {_with_fixed_offset(key): key for key in other}
         for key in value:

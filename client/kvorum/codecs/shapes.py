@@ -9,7 +9,7 @@ class Shape(NamedTuple):
 
     kind: type = object
     """`object` if the model does not say it."""
-    member: "Callable[[str], Member | None] | None" = None
+    member: Callable[[str], Member | None] | None = None
     """Finds a field by its name. It is a function, because a model can contain itself."""
     is_in_list: bool = False
     has_serializer: bool = False

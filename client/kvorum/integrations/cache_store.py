@@ -15,6 +15,8 @@ Rules of this module:
 - `clear` deletes only the keys with the prefix, because the store may contain other data.
 """
 
+from __future__ import annotations
+
 import asyncio
 import os
 import pickle
@@ -116,8 +118,8 @@ class CacheStore:
         consistency: StrongConsistency = "lease",
         session_consistency: StrongConsistency = "linearizable",
         near_cache: bool | NearCacheOptions = False,
-        tls: "TLS | str | os.PathLike[str] | bool | None" = None,
-        token: "TokenSource | None" = None,
+        tls: TLS | str | os.PathLike[str] | bool | None = None,
+        token: TokenSource | None = None,
         history: Duration = DEFAULT_HISTORY_SECONDS,
         store_namespace: str | None = None,
         max_size: int | str | None = None,
@@ -264,7 +266,7 @@ class CacheStore:
             return revision if any(self.delete([key]).values()) else None
         name, lifetime = self._key(key), _lifetime(ttl)
 
-        def write_merged(transaction: "SyncTransaction") -> int | None:
+        def write_merged(transaction: SyncTransaction) -> int | None:
             if (entry := transaction.get(name, type="bytes")) is None:
                 return None
             transaction.put(name, merge(entry.value), ttl=lifetime, type="bytes")
@@ -341,7 +343,7 @@ class CacheStore:
         """
         lifetime = _lifetime(ttl)
 
-        def add_here(transaction: "SyncTransaction") -> Any:
+        def add_here(transaction: SyncTransaction) -> Any:
             entry = transaction.get(self._key(key), type="bytes")
             if entry is None and not create:
                 return None
@@ -365,7 +367,7 @@ class CacheStore:
                     )
                 except Conflict:
                     return None
-                except (NotAnInteger, IntegerOverflow):
+                except NotAnInteger, IntegerOverflow:
                     pass
             return kv.transaction(timeout=self._timeout).run(add_here)
 

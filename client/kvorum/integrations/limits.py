@@ -24,6 +24,8 @@ the number of processes. Times come from the store; the clock of this process on
 them for `limits`, which expects Unix time.
 """
 
+from __future__ import annotations
+
 import asyncio
 import math
 import os
@@ -235,7 +237,7 @@ class _Windows:
     async def clear_sliding_window(self, kv: KV, key: str) -> None:
         await kv.delete_range(await self._count(kv, key) + ":", timeout=self._timeout)
 
-    async def _read_counters(self, kv: KV, key: str, expiry: int) -> "_Counters":
+    async def _read_counters(self, kv: KV, key: str, expiry: int) -> _Counters:
         prefix = await self._count(kv, key) + ":"
         return _Counters(prefix, expiry, await kv.list(prefix, timeout=self._timeout))
 
@@ -332,8 +334,8 @@ class _Options(ABC):
         key_prefix: str = "limits",
         timeout: float = DEFAULT_TIMEOUT_SECONDS,
         ignore_errors: bool = False,
-        tls: "TLS | str | os.PathLike[str] | bool | None" = None,
-        token: "TokenSource | None" = None,
+        tls: TLS | str | os.PathLike[str] | bool | None = None,
+        token: TokenSource | None = None,
         store_namespace: str | None = None,
     ) -> None:
         super().__init__(uri, wrap_exceptions=wrap_exceptions)  # type: ignore[call-arg]  # Storage

@@ -15,6 +15,6 @@ class Outage(_shared.Outage):
     log = logging.getLogger(__name__)
 
 
-def ignoring(outage: Outage | None) -> "AbstractContextManager[None, bool]":
+def ignoring(outage: Outage | None) -> AbstractContextManager[None, bool]:
     """The `with` block of the outage. Without one, the block ignores nothing."""
     return outage or _NOTHING

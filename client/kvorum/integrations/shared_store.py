@@ -11,6 +11,8 @@ A forked process can go on using a shared store, like every store of `kvorum.ope
 `shared_store` for each operation, because `close_shared_stores` ends the earlier results.
 """
 
+from __future__ import annotations
+
 import os
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final
@@ -38,8 +40,8 @@ _stores: dict[_Identity, SyncKV] = {}
 def shared_store(
     target: str | os.PathLike[str],
     *,
-    tls: "TLS | str | os.PathLike[str] | bool | None" = None,
-    token: "TokenSource | None" = None,
+    tls: TLS | str | os.PathLike[str] | bool | None = None,
+    token: TokenSource | None = None,
     history: Duration = DEFAULT_HISTORY_SECONDS,
     namespace: str | None = None,
     timeout: float = DEFAULT_TIMEOUT_SECONDS,

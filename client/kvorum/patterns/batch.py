@@ -616,7 +616,7 @@ def _size_of_options(put: Put) -> int:
     try:
         entries = sum(len(entry.index) + len(entry.value) for entry in put.index_entries or ())
         return len(put.metadata or b"") + entries
-    except (AttributeError, TypeError):
+    except AttributeError, TypeError:
         return 0  # invalid fields are rejected when the item is added to a transaction
 
 

@@ -91,22 +91,22 @@ class Expiring(Generic[T]):
 
     @overload
     def __init__(
-        self: "Expiring[str]", kv: KV, name: str, *, ttl: Duration, type: Literal["text"]
+        self: Expiring[str], kv: KV, name: str, *, ttl: Duration, type: Literal["text"]
     ) -> None: ...
 
     @overload
     def __init__(
-        self: "Expiring[bytes]", kv: KV, name: str, *, ttl: Duration, type: Literal["bytes"]
+        self: Expiring[bytes], kv: KV, name: str, *, ttl: Duration, type: Literal["bytes"]
     ) -> None: ...
 
     @overload
     def __init__(
-        self: "Expiring[T]", kv: KV, name: str, *, ttl: Duration, type: Typed[T]
+        self: Expiring[T], kv: KV, name: str, *, ttl: Duration, type: Typed[T]
     ) -> None: ...
 
     @overload
     def __init__(
-        self: "Expiring[Any]", kv: KV, name: str, *, ttl: Duration, type: ValueType | None = None
+        self: Expiring[Any], kv: KV, name: str, *, ttl: Duration, type: ValueType | None = None
     ) -> None: ...
 
     def __init__(self, kv: KV, name: str, *, ttl: Duration, type: ValueType | None = None) -> None:
@@ -220,7 +220,7 @@ class Expiring(Generic[T]):
             positions = [page.revision for page in pages]
         else:
             positions = _Positions.split(since, len(partitions))
-        sources = list(map(self._expired, partitions, positions))
+        sources = list(map(self._expired, partitions, positions, strict=False))
         reads = {asyncio.ensure_future(anext(source)): at for at, source in enumerate(sources)}
         try:
             while True:

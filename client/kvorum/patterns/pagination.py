@@ -47,7 +47,7 @@ class Paginator(Generic[T]):
 
     @overload
     def __init__(
-        self: "Paginator[str]",
+        self: Paginator[str],
         kv: KV,
         prefix: str = "",
         *,
@@ -62,7 +62,7 @@ class Paginator(Generic[T]):
 
     @overload
     def __init__(
-        self: "Paginator[bytes]",
+        self: Paginator[bytes],
         kv: KV,
         prefix: str = "",
         *,
@@ -77,7 +77,7 @@ class Paginator(Generic[T]):
 
     @overload
     def __init__(
-        self: "Paginator[T]",
+        self: Paginator[T],
         kv: KV,
         prefix: str = "",
         *,
@@ -92,7 +92,7 @@ class Paginator(Generic[T]):
 
     @overload
     def __init__(
-        self: "Paginator[Any]",
+        self: Paginator[Any],
         kv: KV,
         prefix: str = "",
         *,

@@ -223,7 +223,7 @@ class RateLimiter:
 
     @staticmethod
     async def check_all(
-        checks: Sequence[tuple["RateLimiter", Id, int]], *, timeout: float | None = None
+        checks: Sequence[tuple[RateLimiter, Id, int]], *, timeout: float | None = None
     ) -> RateDecisions:
         """Take from all limits if all of them have room, and otherwise from none. One round trip.
 

@@ -1,5 +1,7 @@
 """The cluster that the fixture `kvorum_cluster` returns."""
 
+from __future__ import annotations
+
 import asyncio
 from collections.abc import Coroutine
 from concurrent.futures import ThreadPoolExecutor
@@ -20,7 +22,7 @@ class RealCluster:
     Its methods block. In an asyncio test, call them with `asyncio.to_thread`.
     """
 
-    def __init__(self, local: "LocalCluster") -> None:
+    def __init__(self, local: LocalCluster) -> None:
         self._local = local
 
     @property

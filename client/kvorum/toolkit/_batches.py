@@ -50,7 +50,7 @@ class Batch(Generic[T]):
 
 async def in_batches(
     fill: Callable[[Batch[T]], asyncio.Future[bool]],
-) -> AsyncGenerator[list[T], None]:
+) -> AsyncGenerator[list[T]]:
     """Yield the items of a producer.
 
     `fill` starts the producer for one batch. Its result says whether more items can follow.

@@ -3,9 +3,9 @@
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import wraps
+from inspect import markcoroutinefunction
 from typing import Any, TypeVar, cast
 
-from kvorum._base.platform.coroutine_marks import mark_as_coroutine_function
 from kvorum._calls import checks, operations
 from kvorum._calls.atomic import Atomic
 from kvorum._calls.deadline import Deadline
@@ -37,8 +37,8 @@ def needed_by_commit(method: F) -> F:
             writes._attempt.begun += (work,)  # noqa: SLF001 - as above
         return work
 
-    mark_as_coroutine_function(begin)
-    return cast("F", begin)
+    # Without the mark, a mock of the method could not be awaited.
+    return cast("F", markcoroutinefunction(begin))
 
 
 @dataclass(frozen=True, slots=True)

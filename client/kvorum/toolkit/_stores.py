@@ -122,7 +122,7 @@ class StoreOpener:
     _partition_key: bytes | None
 
     @classmethod
-    def of(cls, kv: KV) -> "StoreOpener":
+    def of(cls, kv: KV) -> StoreOpener:
         """Raises `InvalidArgument` if no other process can open the store."""
         backend = kv._backend  # noqa: SLF001 - only patterns need this
         if backend.connection.reopen is None:

@@ -41,7 +41,7 @@ R = TypeVar("R")
 
 _END = object()
 
-_waiting: ContextVar["tuple[object, CallingThread] | None"] = ContextVar("_waiting", default=None)
+_waiting: ContextVar[tuple[object, CallingThread] | None] = ContextVar("_waiting", default=None)
 """A task, and the thread that waits for it. Other tasks inherit the value, and must ignore it."""
 
 
@@ -304,7 +304,7 @@ class _ThreadItems(Generic[T]):
 
     def batches(
         self, prepare: Callable[[T], R], size_bytes: Callable[[R], int]
-    ) -> AsyncGenerator[list[R], None]:
+    ) -> AsyncGenerator[list[R]]:
         def fill(batch: Batch[R]) -> bool:
             for item in self._items:
                 result = prepare(item)

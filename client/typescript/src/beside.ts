@@ -8,26 +8,21 @@ import { AsyncLocalStorage } from "node:async_hooks";
 type Body = { scope?: object; outer?: Body };
 
 const current = new AsyncLocalStorage<Body | undefined>();
-let running = 0;
 
 export async function runBody<T>(scope: object, work: () => T | Promise<T>): Promise<T> {
   const body: Body = { scope, outer: current.getStore() };
-  running++;
   try {
     return await current.run(body, work);
   } finally {
     body.scope = body.outer = undefined;
-    // Before Node.js 24, an enabled storage slows down every promise of the process.
-    if (--running === 0) current.disable();
   }
 }
 
 /** For caches, flags and work in the background, which nobody expects a commit to check. */
-export const outsideTransaction = <T>(work: () => T): T =>
-  running ? current.run(undefined, work) : work();
+export const outsideTransaction = <T>(work: () => T): T => current.run(undefined, work);
 
 export function refuseInBody(scope: object): void {
-  for (let body = running ? current.getStore() : undefined; body; body = body.outer) {
+  for (let body = current.getStore(); body; body = body.outer) {
     if (body.scope !== scope) continue;
     throw new TypeError(
       "this call would be no part of the transaction whose body makes it: use the methods of txn, " +

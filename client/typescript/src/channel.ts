@@ -308,7 +308,7 @@ export class Channel implements SessionOwner {
 
   private async watch(): Promise<void> {
     this.isWatched = true;
-    for (let ticks = 0; ; ) {
+    for (let ticks = 0; ;) {
       const since = this.silentSince;
       await pause(SILENCE_TICK_MS);
       if (!this.attempts.size) break;

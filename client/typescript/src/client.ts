@@ -387,7 +387,7 @@ export class Kvorum {
   /** Deletes the keys with the prefix, up to 1,000 in each transaction. Returns their number. */
   async deletePrefix(prefix: string, ...rest: Rest<CallOptions>): Promise<number> {
     const [kv, deleteRange] = [this.within(...rest), { range: prefixRange(prefix), limit: 1000 }];
-    for (let count = 0; ; ) {
+    for (let count = 0; ;) {
       const { results } = await kv.txn({ operations: [{ deleteRange }] }).catch((error) => {
         throw count ? Object.assign(error, { mayBeApplied: true }) : error;
       });

@@ -114,7 +114,7 @@ class Sessions {
     const change = seen && this.ttl(decode(seen.value).cookie) === ttlMs ? {} : { cookie };
     const touches = this.keysOf(id).map((key) => ({ touch: { key, ttlMs } }));
     try {
-      for (let found; (found = await this.read(id, touches)); ) {
+      for (let found; (found = await this.read(id, touches));) {
         const stored = decode(found.value);
         if (this.ttl(stored.cookie) === ttlMs && this.userOf(stored) === found.user) return;
         if (await this.write(id, { ...stored, ...change }, found)) return;
@@ -178,7 +178,7 @@ class Sessions {
 
   /** Writes nothing if the session has ended. */
   private async writeMerged(own: Session, { id, value }: Seen): Promise<void> {
-    for (let found; (found = await this.read(id)); ) {
+    for (let found; (found = await this.read(id));) {
       const merged = merge(decode(value), own, decode(found.value), this.options.userField);
       if (await this.write(id, merged, found)) return;
     }

@@ -53,7 +53,7 @@ export class Feeds {
   ) {
     const [{ begin }, cluster] = [request, { id: "" }];
     let [turn, attempts, isReached] = [this.turn, 0, false];
-    for (let redirect: Route | undefined; ; ) {
+    for (let redirect: Route | undefined; ;) {
       const addresses = this.nodes.entrances;
       const route = redirect ?? { address: addresses[turn % addresses.length] };
       const rounds = Math.min(Math.floor(attempts++ / addresses.length), 3);

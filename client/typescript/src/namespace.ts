@@ -174,7 +174,7 @@ export class Namespace {
 
   /** A step that calls share has the timeout of the client. A call with more time repeats it. */
   private async shared<T>(step: () => Promise<T>, limits?: Limits): Promise<T> {
-    for (const caller = { limits }; ; ) {
+    for (const caller = { limits }; ;) {
       const hasMoreTime = (timeoutOf(limits) ?? 0) > this.connection.timeoutMs;
       this.callers.add(caller);
       try {

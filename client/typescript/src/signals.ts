@@ -1,4 +1,4 @@
-// Joins AbortSignals. `AbortSignal.any` of Node.js 20 never frees what a lasting signal has joined.
+// Joins AbortSignals. Unlike `AbortSignal.any`, the result has a `KvorumError` as its reason.
 import { setMaxListeners } from "node:events";
 import { aborted, KvorumError } from "./errors.js";
 

@@ -53,7 +53,7 @@ class Caller:
     """The fields that describe an administrative call in the audit log."""
 
     def __init__(
-        self, authorizer: "Authorizer", credentials: Credentials, origin: Origin | None = None
+        self, authorizer: Authorizer, credentials: Credentials, origin: Origin | None = None
     ) -> None:
         self._authorizer = authorizer
         self.credentials: Final = credentials
@@ -92,7 +92,7 @@ class Caller:
         """The permissions of the caller. Raises `Unauthenticated` like `user`."""
         return self._authorizer.find_user(self).allowed
 
-    def within(self, namespace: str) -> "Caller":
+    def within(self, namespace: str) -> Caller:
         """Return this caller with its permissions in a namespace."""
         return self if namespace == DEFAULT else _Within(self._authorizer, self, namespace)
 
@@ -110,7 +110,7 @@ def client_name(caller: Caller | None, source: str = "") -> str:
 class _Within(Caller):
     """A caller of another namespace than `default`."""
 
-    def __init__(self, authorizer: "Authorizer", caller: Caller, namespace: str) -> None:
+    def __init__(self, authorizer: Authorizer, caller: Caller, namespace: str) -> None:
         super().__init__(authorizer, caller.credentials, caller.origin)
         self.name, self.namespace = caller.name, namespace
         self._caller = caller

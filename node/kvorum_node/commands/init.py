@@ -93,7 +93,7 @@ def init(
     print_start(module.begin(data_dir, node=node, address=address), data_dir, as_json=as_json)
 
 
-def check_first_member(doing: str, name: str, advertise: str | None) -> "tuple[Any, NodeId, str]":
+def check_first_member(doing: str, name: str, advertise: str | None) -> tuple[Any, NodeId, str]:
     """Check the name and the address of the first member. Returns the module that creates clusters,
     the ID of the member, and the address. An embedded store has none.
 
@@ -115,7 +115,7 @@ def check_first_member(doing: str, name: str, advertise: str | None) -> "tuple[A
     return new_cluster, node, address
 
 
-def print_start(founded: "Founded", data_dir: Path, *, as_json: bool) -> None:
+def print_start(founded: Founded, data_dir: Path, *, as_json: bool) -> None:
     """Print the new cluster and the next steps."""
     name = f"n{founded.identity.node_id}"
     if as_json:
@@ -141,7 +141,7 @@ def print_start(founded: "Founded", data_dir: Path, *, as_json: bool) -> None:
     warn_about_old_rules(founded.rules, "when the snapshot was saved")
 
 
-def _uses_tls(rules: "AccessRules") -> bool:
+def _uses_tls(rules: AccessRules) -> bool:
     """Whether the cluster is known to use TLS. A data directory does not store the settings.
 
     Only a node with TLS accepts changes of the rules.
@@ -162,7 +162,7 @@ def _plain_command(name: str, data_dir: Path, address: str) -> list[str]:
     return ["kvorum", "node", name, "--data-dir", str(data_dir), "--listen", address]
 
 
-def tls_advice(name: str, data_dir: Path, address: str, rules: "AccessRules") -> str:
+def tls_advice(name: str, data_dir: Path, address: str, rules: AccessRules) -> str:
     """Explain the TLS options of `start_command`. Returns nothing if it has none."""
     if _uses_tls(rules):
         return NEEDS_TLS
@@ -176,7 +176,7 @@ def tls_advice(name: str, data_dir: Path, address: str, rules: "AccessRules") ->
     )
 
 
-def start_command(name: str, data_dir: Path, address: str, rules: "AccessRules") -> str:
+def start_command(name: str, data_dir: Path, address: str, rules: AccessRules) -> str:
     """Return the command that starts the only member. Its TLS options have example values."""
     command = _plain_command(name, data_dir, address)
     if _is_insecure():
@@ -189,7 +189,7 @@ def start_command(name: str, data_dir: Path, address: str, rules: "AccessRules")
     return shlex.join(command)
 
 
-def warn_about_old_rules(rules: "AccessRules", when: str) -> None:
+def warn_about_old_rules(rules: AccessRules, when: str) -> None:
     """Warn that a new cluster lacks the last changes of its users, if it has any users."""
     if rules.users:
         text = OLD_RULES.format(when=when)

@@ -161,7 +161,7 @@ def recover(
         init.warn_about_old_rules(made.rules, f"at the last entry of {_name(made.node)}")
 
 
-def _print_start(made: "Survivor", data_dir: Path) -> None:
+def _print_start(made: Survivor, data_dir: Path) -> None:
     name = _name(made.node)
     text = DONE.format(
         name=name,
@@ -175,7 +175,7 @@ def _print_start(made: "Survivor", data_dir: Path) -> None:
 
 
 def _show(
-    found: "Survivor", best: "Replicas", data_dir: Path, others: Sequence[Path], *, as_json: bool
+    found: Survivor, best: Replicas, data_dir: Path, others: Sequence[Path], *, as_json: bool
 ) -> None:
     described = _describe(found, best)
     if as_json:
@@ -206,7 +206,7 @@ def _show(
     console.err().print("\n" + escape(text), end="", soft_wrap=True)
 
 
-def _print_replicas(found: "Survivor", best: "Replicas", output: "Console") -> None:
+def _print_replicas(found: Survivor, best: Replicas, output: Console) -> None:
     """Show the replica with which each group would continue."""
     if found.namespace_map.groups:
         table = console.new_table("namespace", "replica", "last entry", "placed on")
@@ -218,7 +218,7 @@ def _print_replicas(found: "Survivor", best: "Replicas", output: "Console") -> N
     _warn_about_lost(found, best)
 
 
-def _warn_about_others(found: "Survivor", others: Sequence[Path]) -> None:
+def _warn_about_others(found: Survivor, others: Sequence[Path]) -> None:
     """Name the nodes with replicas whose directories were not given."""
     from kvorum_node.raft.types import node_of  # noqa: PLC0415 - of the node
     from kvorum_node.storage.data_directory import stored_identity  # noqa: PLC0415 - the same
@@ -232,12 +232,12 @@ def _warn_about_others(found: "Survivor", others: Sequence[Path]) -> None:
         console.err().print("\n" + text, soft_wrap=True)
 
 
-def _warn_about_lost(found: "Survivor", best: "Replicas") -> None:
+def _warn_about_lost(found: Survivor, best: Replicas) -> None:
     if lost := [str(one) for group, one in found.namespace_map.groups.items() if group not in best]:
         console.err().print(escape("\n" + LOST.format(names=", ".join(lost))), soft_wrap=True)
 
 
-def _describe_groups(found: "Survivor", best: "Replicas") -> list[dict[str, Any]]:
+def _describe_groups(found: Survivor, best: Replicas) -> list[dict[str, Any]]:
     from kvorum_node.raft.types import node_name  # noqa: PLC0415 - of the node
 
     return [
@@ -251,13 +251,13 @@ def _describe_groups(found: "Survivor", best: "Replicas") -> list[dict[str, Any]
     ]
 
 
-def _advice(found: "Survivor") -> str:
+def _advice(found: Survivor) -> str:
     if found.is_embedded:
         return EMBEDDED_ADVICE
     return SOLE_VOTER_ADVICE if found.is_sole_voter else ADVICE
 
 
-def _consequences(found: "Survivor", address: str) -> str:
+def _consequences(found: Survivor, address: str) -> str:
     others = sorted(found.configuration.members - {found.node})
     if found.is_embedded:
         text = EMBEDDED_CONSEQUENCES
@@ -271,7 +271,7 @@ def _consequences(found: "Survivor", address: str) -> str:
     )
 
 
-def _describe(found: "Survivor", best: "Replicas") -> dict[str, Any]:
+def _describe(found: Survivor, best: Replicas) -> dict[str, Any]:
     configuration = found.configuration
     kinds = {
         **dict.fromkeys(configuration.outgoing, "leaving"),

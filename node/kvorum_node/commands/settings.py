@@ -190,9 +190,7 @@ def check_variables(
     return problems, warnings
 
 
-def describe_problems(
-    error: "ValidationError", given: Given, settings: Collection[str]
-) -> list[str]:
+def describe_problems(error: ValidationError, given: Given, settings: Collection[str]) -> list[str]:
     """Return one line for each problem."""
     return [_describe(problem, given, settings) for problem in error.errors()]
 
@@ -250,5 +248,5 @@ def _as_toml(value: Any) -> str:
     """Format a value for a message. Strings, numbers and lists look the same in JSON and TOML."""
     try:
         return json.dumps(value, ensure_ascii=False, default=str)
-    except (RecursionError, ValueError):  # nested too deeply, or thousands of digits
+    except RecursionError, ValueError:  # nested too deeply, or thousands of digits
         return "..."

@@ -187,7 +187,7 @@ def restore(
 @asynccontextmanager
 async def export_directory(
     path: Path, max_format: int
-) -> "AsyncIterator[Callable[[str], Awaitable[AsyncGenerator[SaveSnapshotResponse, None]]]]":
+) -> AsyncIterator[Callable[[str], Awaitable[AsyncGenerator[SaveSnapshotResponse]]]]:
     """Provide a function that exports a group of a directory, which programs may be using."""
     from kvorum_node.sharing.guest import join  # noqa: PLC0415 - imports all of the node
     from kvorum_node.storage.data_directory import stored_identity  # noqa: PLC0415 - the same
@@ -200,7 +200,7 @@ async def export_directory(
         timeout_seconds=limits.DEFAULT_TIMEOUT_SECONDS,
     )
 
-    async def export(reference: str) -> "AsyncGenerator[SaveSnapshotResponse, None]":
+    async def export(reference: str) -> AsyncGenerator[SaveSnapshotResponse]:
         return node.save_snapshot(max_format, reference)
 
     try:
@@ -210,7 +210,7 @@ async def export_directory(
 
 
 @contextmanager
-def _open_snapshot(name: str) -> "Iterator[tuple[SnapshotFile, int | None]]":
+def _open_snapshot(name: str) -> Iterator[tuple[SnapshotFile, int | None]]:
     """Open a snapshot file. Returns its size, too, or None if the size is unknown."""
     from kvorum._base.protocol.snapshot_file import SnapshotFile  # noqa: PLC0415 - imports protobuf
 

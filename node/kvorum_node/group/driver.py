@@ -360,7 +360,7 @@ class Driver:
             return
         try:
             phase()
-        except (KeyboardInterrupt, SystemExit):
+        except KeyboardInterrupt, SystemExit:
             raise
         except BaseException as error:  # noqa: BLE001 - includes panics of RocksDB; `run` raises it
             self._end(error)

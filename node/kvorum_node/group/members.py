@@ -61,7 +61,7 @@ class Members:
         machine: Machine,
         *,
         not_leader: Callable[[], KvorumError],
-        nodes: "Members | None" = None,
+        nodes: Members | None = None,
     ) -> None:
         """`nodes` are the members of the default group, if this is another one."""
         self._nodes = nodes

@@ -340,7 +340,7 @@ class Verifier:
             return None
 
     def _log(
-        self, index: Index, finding: "Finding", answers: Mapping[NodeId, GetVerificationResponse]
+        self, index: Index, finding: Finding, answers: Mapping[NodeId, GetVerificationResponse]
     ) -> None:
         logger = self._group.logger
         if finding.corrupt:

@@ -55,7 +55,7 @@ class AppliedState(NamedTuple):
         return oldest - 1 if 0 < oldest == self.kept_revision else oldest
 
     @classmethod
-    def load(cls, engine: Engine, space: Space) -> "AppliedState":
+    def load(cls, engine: Engine, space: Space) -> AppliedState:
         """Load the position from the engine. Raises StorageError if it is corrupt."""
         group = space.group
         return cls._make(
@@ -65,7 +65,7 @@ class AppliedState(NamedTuple):
             ]
         )
 
-    def save(self, batch: Batch, space: Space, before: "AppliedState") -> None:
+    def save(self, batch: Batch, space: Space, before: AppliedState) -> None:
         """Write the values that differ from `before`."""
         for name, number, old in zip(_NAMES, self, before, strict=True):
             if number != old:

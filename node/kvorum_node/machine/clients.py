@@ -186,7 +186,7 @@ class Clients:
             self._forget(table, next(iter(self._windows)))
 
     @classmethod
-    def load(cls, table: Table) -> "Clients":
+    def load(cls, table: Table) -> Clients:
         """Load the clients from their rows. Raises StorageError if a row is damaged."""
         windows: dict[int, _Window] = {}
         active_at: dict[int, Index] = {}

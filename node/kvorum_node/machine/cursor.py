@@ -75,7 +75,7 @@ class Selection:
             hasher.update(part)
         return hasher.digest()
 
-    def contains(self, position: "Position") -> bool:
+    def contains(self, position: Position) -> bool:
         sort_key = position.value if self.index else position.key
         return self.start <= sort_key and (self.end is None or sort_key < self.end)
 

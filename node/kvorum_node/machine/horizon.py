@@ -25,7 +25,7 @@ class Horizon:
         self.first_lease_ms = 0
         """No stored key lease expires earlier. NEVER_MS therefore means that there is none."""
 
-    def copy_from(self, other: "Horizon") -> None:
+    def copy_from(self, other: Horizon) -> None:
         self.first_row, self.first_record_ms = other.first_row, other.first_record_ms
         self.first_lease_ms = other.first_lease_ms
 

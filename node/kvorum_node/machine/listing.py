@@ -166,7 +166,7 @@ class Listing:
         return True
 
     def _count(
-        self, counting: "Steps[int] | _Index", view: View, must_pause: Callable[[], bool]
+        self, counting: Steps[int] | _Index, view: View, must_pause: Callable[[], bool]
     ) -> int | None:
         """The count, or None after a pause."""
         if not isinstance(counting, _Index):

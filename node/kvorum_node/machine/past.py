@@ -52,7 +52,7 @@ class Span(NamedTuple):
     def is_one_key(self) -> bool:
         return self.end == self.start + b"\0"
 
-    def after(self, key: bytes, *, reverse: bool) -> "Span":
+    def after(self, key: bytes, *, reverse: bool) -> Span:
         """The part that a scan reaches after this key."""
         return Span(self.start, key) if reverse else Span(key + b"\0", self.end)
 

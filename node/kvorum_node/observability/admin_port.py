@@ -127,9 +127,7 @@ class _Application:
             "/metrics": lambda: self._from_loop(lambda: (HTTPStatus.OK, METRICS, probes.metrics())),
         }
 
-    def __call__(
-        self, environ: "WSGIEnvironment", start_response: "StartResponse"
-    ) -> Iterable[bytes]:
+    def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         method, page = environ["REQUEST_METHOD"], self._pages.get(environ["PATH_INFO"])
         headers = []
         if page is None:

@@ -190,7 +190,9 @@ class Prefetcher:
         with suppress(KvorumError):
             if any(job.may_continue for job, _ in wanted):
                 rows = [row for _, row in wanted]
-                found = list(map(_Found.of, rows, engine.load([row.key for row in rows])))
+                found = list(
+                    map(_Found.of, rows, engine.load([row.key for row in rows]), strict=False)
+                )
         loop.call_soon_threadsafe(self._on_loaded, pool, wanted, found)
 
     def _on_loaded(self, pool: _Pool, wanted: _Wanted, found: list[_Found]) -> None:

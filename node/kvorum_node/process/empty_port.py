@@ -59,7 +59,7 @@ class EmptyPort(grpc.GenericRpcHandler):
 
     def service(
         self, handler_call_details: grpc.HandlerCallDetails
-    ) -> "grpc.RpcMethodHandler[Any, Any]":
+    ) -> grpc.RpcMethodHandler[Any, Any]:
         if handler_call_details.method == _METHOD:
             return grpc.unary_unary_rpc_method_handler(self._confirm)
         return grpc.stream_unary_rpc_method_handler(self._refuse)

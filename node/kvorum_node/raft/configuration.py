@@ -87,7 +87,7 @@ class Configuration:
     """The highest id that any member has had."""
 
     @classmethod
-    def of(cls, addresses: Mapping[NodeId, str]) -> "Configuration":
+    def of(cls, addresses: Mapping[NodeId, str]) -> Configuration:
         """The initial configuration of a group, in which all members are voters."""
         return cls(
             voters=frozenset(addresses),
@@ -129,7 +129,7 @@ class Configuration:
 
     # Changes.
 
-    def change_in_one_step(self, changes: Iterable[Change]) -> "Configuration":
+    def change_in_one_step(self, changes: Iterable[Change]) -> Configuration:
         """Apply changes without a joint configuration. At most one voter may change.
 
         Any majority of the old voters then overlaps with any majority of the new voters
@@ -145,7 +145,7 @@ class Configuration:
             raise ImpossibleChange("more than one voter would change without joint consensus")
         return changed
 
-    def enter_joint(self, changes: Iterable[Change]) -> "Configuration":
+    def enter_joint(self, changes: Iterable[Change]) -> Configuration:
         """Apply changes, and keep the previous voters as `outgoing`.
 
         Raises:
@@ -157,7 +157,7 @@ class Configuration:
             raise ImpossibleChange("there are no voters to decide on the change")
         return _apply_all(replace(self, outgoing=self.voters), changes)
 
-    def leave_joint(self) -> "Configuration":
+    def leave_joint(self) -> Configuration:
         """Complete the change: remove the outgoing voters.
 
         Raises:
@@ -194,7 +194,7 @@ class Configuration:
         ).SerializeToString(deterministic=True)
 
     @classmethod
-    def decode(cls, data: bytes) -> "Configuration":
+    def decode(cls, data: bytes) -> Configuration:
         """Parse the data of a log entry.
 
         Unknown fields are an error, because a configuration is effective as soon as it is appended.

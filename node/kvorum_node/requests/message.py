@@ -52,7 +52,7 @@ class Message:
     arrived_ms: int = 0
     """The log time of the leader when it has first confirmed reads of this message."""
 
-    def copy(self) -> "Message":
+    def copy(self) -> Message:
         """Like `dataclasses.replace`, which is too slow for each call."""
         return Message(
             self.began,

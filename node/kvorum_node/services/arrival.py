@@ -85,7 +85,7 @@ class Arrivals:
         if self._arriving:
             self._check_later()
 
-    def _count(self, arrival: "_Arrival") -> None:
+    def _count(self, arrival: _Arrival) -> None:
         try:
             arrival.reservation = self._budget.reserve(limits.MAX_MESSAGE_BYTES)
         except Overloaded as error:

@@ -223,7 +223,7 @@ class ClusterService:
 
 def _method(
     behavior: Callable[[RequestT, Context], Awaitable[Message]], request: type[RequestT]
-) -> "grpc.RpcMethodHandler[RequestT, Message]":
+) -> grpc.RpcMethodHandler[RequestT, Message]:
     return grpc.unary_unary_rpc_method_handler(
         behavior,
         request_deserializer=request.FromString,

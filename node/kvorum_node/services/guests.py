@@ -25,7 +25,7 @@ from kvorum_node.services.options import SERVER_OPTIONS
 from kvorum_node.services.watch import WatchService
 from kvorumpb.v1.cluster_pb2 import SaveSnapshotRequest, SaveSnapshotResponse
 
-Export = Callable[[int, str], AsyncGenerator[SaveSnapshotResponse, None]]
+Export = Callable[[int, str], AsyncGenerator[SaveSnapshotResponse]]
 """Exports a namespace in at most the given format."""
 
 _SNAPSHOT_SERVICE: Final = "kvorumpb.v1.Cluster"
@@ -82,7 +82,7 @@ async def _save_snapshot(
 
 async def fetch_snapshot(
     address: str, max_format: int, namespace: str
-) -> AsyncGenerator[SaveSnapshotResponse, None]:
+) -> AsyncGenerator[SaveSnapshotResponse]:
     """Yield the parts of a snapshot that the server at this address sends. Raises KvorumError."""
     async with connect(address) as channel:
         call = channel.unary_stream(

@@ -65,9 +65,9 @@ class Observer(grpc.aio.ServerInterceptor):
 
     async def intercept_service(
         self,
-        continuation: "Continuation[RequestT, ResponseT]",
+        continuation: Continuation[RequestT, ResponseT],
         handler_call_details: grpc.HandlerCallDetails,
-    ) -> "grpc.RpcMethodHandler[RequestT, ResponseT] | None":
+    ) -> grpc.RpcMethodHandler[RequestT, ResponseT] | None:
         path = handler_call_details.method
         relay = self._relay
         if relay is not None and not relay.is_for_another_member(handler_call_details):

@@ -68,8 +68,8 @@ class Relay:
         return METHODS.get(call.method) not in (Level.NODE, Level.ANYONE)
 
     def handler(
-        self, method: str, local: "grpc.RpcMethodHandler[Any, Any]"
-    ) -> "grpc.RpcMethodHandler[bytes, bytes]":
+        self, method: str, local: grpc.RpcMethodHandler[Any, Any]
+    ) -> grpc.RpcMethodHandler[bytes, bytes]:
         """Return the handler that replaces `local`. A single response looks like a stream."""
         if local.request_streaming:
             return grpc.stream_stream_rpc_method_handler(partial(self._relay_stream, method))
@@ -137,7 +137,7 @@ class Relay:
         await abort(context, to_status(Unavailable(f"{self._name} knows no member {member!r}")))
 
     async def _copy_requests(
-        self, context: Context, upstream: "grpc.aio.StreamStreamCall[bytes, bytes]"
+        self, context: Context, upstream: grpc.aio.StreamStreamCall[bytes, bytes]
     ) -> None:
         # If the stream has ended, `_copy_responses` gets the reason.
         with suppress(*WRITE_ERRORS):
@@ -150,7 +150,7 @@ class Relay:
     async def _copy_responses(
         self,
         method: str,
-        upstream: "grpc.aio.UnaryStreamCall[Any, bytes] | grpc.aio.StreamStreamCall[Any, bytes]",
+        upstream: grpc.aio.UnaryStreamCall[Any, bytes] | grpc.aio.StreamStreamCall[Any, bytes],
         address: str,
         context: Context,
     ) -> None:

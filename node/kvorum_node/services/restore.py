@@ -25,7 +25,7 @@ from kvorumpb.v1.cluster_pb2 import (
 from kvorumpb.v1.namespace_pb2 import ChangeNamespacesRequest
 
 
-def restore_handler(node: Node) -> "grpc.RpcMethodHandler[Any, Any]":
+def restore_handler(node: Node) -> grpc.RpcMethodHandler[Any, Any]:
     return grpc.stream_stream_rpc_method_handler(
         partial(_restore, node),
         request_deserializer=RestoreNamespaceRequest.FromString,
@@ -53,7 +53,7 @@ async def _restore(node: Node, requests: object, context: Context) -> None:
         await abort(context, to_status(error))
 
 
-async def _parts(context: Context) -> AsyncGenerator[SaveSnapshotResponse, None]:
+async def _parts(context: Context) -> AsyncGenerator[SaveSnapshotResponse]:
     while (request := await _read(context)).HasField("part"):
         require_administrator(current_caller())
         yield request.part

@@ -59,7 +59,7 @@ class Sample:
         self._keys, self._prefixes, self._clients = _Table(_Row), _Table(_Row), _Table(_Row)
         self._counted_keys = 0
 
-    async def take(self, running: list["Sample"], duration_ms: int) -> SampleCallsResponse:
+    async def take(self, running: list[Sample], duration_ms: int) -> SampleCallsResponse:
         """Be one of the `running` samples for this time. Raises InvalidArgument and Overloaded."""
         if not 0 < duration_ms <= _MAX_DURATION_MS:
             raise InvalidArgument(f"duration_ms must be from 1 to {_MAX_DURATION_MS}")

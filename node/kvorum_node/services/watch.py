@@ -106,7 +106,7 @@ class _Rpc:
         if not self._node.router.serves(self._group):
             raise self._node.router.redirect(self._group)
 
-    def _open(self, group: GroupId) -> tuple[WatchStream, "_Access"]:
+    def _open(self, group: GroupId) -> tuple[WatchStream, _Access]:
         node = self._node
         if not node.router.serves(group):
             raise node.router.redirect(group)
@@ -161,7 +161,7 @@ class _Rpc:
             self._start(self._write(group, part, access))
         return part
 
-    async def _write(self, group: GroupId, part: WatchStream, access: "_Access") -> None:
+    async def _write(self, group: GroupId, part: WatchStream, access: _Access) -> None:
         """Send the messages of a group as soon as flow control accepts them.
 
         Raises Unavailable if the permissions have changed. The client then begins its watches

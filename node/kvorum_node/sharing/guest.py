@@ -54,7 +54,7 @@ _registered: Final = PerProcess(set["Guest"])
 
 async def join(
     directory: Path, *, history_seconds: float, timeout_seconds: float, helper: bool = False
-) -> "EmbeddedNode | Guest":
+) -> EmbeddedNode | Guest:
     """Open the store as its owner, or as a guest if it has an owner.
 
     With `helper`, this process becomes the owner only if it cannot start a helper, now or later.
@@ -173,7 +173,7 @@ class Guest:
             return await self.try_to_own(_RESTART_SECONDS)
 
     @asynccontextmanager
-    async def visit(self) -> AsyncIterator["Visit | None"]:
+    async def visit(self) -> AsyncIterator[Visit | None]:
         """Stay connected to the owner during the block, so that it serves gRPC at `address`.
 
         Provides None if there is no owner. Entering the block takes as long as the owner is stopped
@@ -208,7 +208,7 @@ class Guest:
 
     async def save_snapshot(
         self, max_format: int, namespace: str = ""
-    ) -> AsyncGenerator[SaveSnapshotResponse, None]:
+    ) -> AsyncGenerator[SaveSnapshotResponse]:
         """Like `EmbeddedNode.save_snapshot`. Raises Unavailable if the owner does not serve."""
         from kvorum_node.services.guests import fetch_snapshot  # noqa: PLC0415 - slow
 

@@ -36,13 +36,13 @@ logger = logging.getLogger("kvorum.node")
 class Owner(EmbeddedNode):
     """An embedded node that also serves the guests of its directory. `take_over` creates it."""
 
-    _listener: "_Listener | None" = None
+    _listener: _Listener | None = None
     _lock: descriptors.FileLock
 
     @classmethod
     async def take_over(
         cls, directory: Path, lock: descriptors.FileLock, *, history_seconds: float
-    ) -> "Owner":
+    ) -> Owner:
         """Open the store, and accept guests if the file system allows it. Raises StorageError.
 
         Args:
@@ -159,7 +159,7 @@ class _Listener:
                 self._pause_for(_FORKING_SECONDS)
                 return
             guest = descriptors.keep_from_children(self._socket.accept()[0])
-        except (BlockingIOError, ConnectionAbortedError):
+        except BlockingIOError, ConnectionAbortedError:
             return
         except (OSError, KvorumError) as error:
             self._fail(error)

@@ -110,7 +110,7 @@ class Checkpoint:
     @asynccontextmanager
     async def take(
         cls, engine: Engine, folder: Path, reach: Reach = Path
-    ) -> AsyncIterator["Checkpoint"]:
+    ) -> AsyncIterator[Checkpoint]:
         """Take a checkpoint. It has the state that the engine has at the start of the block.
 
         Args:
@@ -145,7 +145,7 @@ class Checkpoint:
                     loop = asyncio.get_running_loop()
                     await asyncio.shield(loop.run_in_executor(None, delete, own))
 
-    async def chunks(self, throttle: Throttle, offset: int = 0) -> AsyncGenerator[bytes, None]:
+    async def chunks(self, throttle: Throttle, offset: int = 0) -> AsyncGenerator[bytes]:
         """The stream. No chunk is empty. Raises StorageError if a file cannot be read.
 
         `offset` is 0, or the end of a chunk from an earlier call.

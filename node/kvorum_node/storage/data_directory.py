@@ -211,7 +211,7 @@ class DataDirectory:
             folder = self.lock.reach(self.path)
             _delete_engines(folder)
             (folder / self._pending).unlink(missing_ok=True)
-        except (OSError, StorageError):
+        except OSError, StorageError:
             return  # the mark still prevents nodes from using the rest
         self.lock.remove(self._made)
 
@@ -432,7 +432,7 @@ def stored_identity(path: Path) -> Identity | None:
     """
     try:
         return _read_content(path / _IDENTITY).identity
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except OSError as error:
         raise unusable(path, error) from error

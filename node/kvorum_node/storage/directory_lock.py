@@ -152,7 +152,7 @@ def is_open(path: Path) -> bool:
     """Whether a process has the directory open."""
     try:
         return FileLock.is_taken(path / LOCK, shared=True)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
 
 

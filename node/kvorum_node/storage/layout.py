@@ -169,7 +169,7 @@ class Space:
         return self.prefix, _STATE_PREFIX.pack(self.group, self.number + 1)
 
     @property
-    def other(self) -> "Space":
+    def other(self) -> Space:
         return Space(self.group, 1 - self.number)
 
 
@@ -380,7 +380,7 @@ class ClockReading:
     boot: str = ""
     """Identifies the boot; empty if it is unknown."""
 
-    def differs_ms(self, other: "ClockReading") -> float:
+    def differs_ms(self, other: ClockReading) -> float:
         """The difference between the log times that a restart would derive from each reading."""
         if self.boot != other.boot:
             return math.inf

@@ -49,7 +49,7 @@ def _command(lock: Path, pid: str) -> str:
         if all(Path(file.path) != lock.resolve() for file in process.open_files()):
             return ""
         program, *arguments = process.cmdline() or [process.name()]
-    except (ValueError, psutil.Error, OSError):  # not visible here, or owned by another user
+    except ValueError, psutil.Error, OSError:  # not visible here, or owned by another user
         return ""
     # Stop at the first option: options may contain secrets or program text.
     words = takewhile(lambda word: word == "-m" or not word.startswith("-"), arguments)

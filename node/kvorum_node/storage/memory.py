@@ -94,12 +94,12 @@ class MemoryEngine:
         self._scans = WeakScans()
         self._maps.clear()
 
-    def _remove(self, ordered: "_OrderedMap", key: bytes) -> None:
+    def _remove(self, ordered: _OrderedMap, key: bytes) -> None:
         value = ordered.pop(key, None)
         if value is not None:
             self._bytes -= len(key) + len(value)
 
-    def _map(self, family: Family) -> "_OrderedMap":
+    def _map(self, family: Family) -> _OrderedMap:
         try:
             return self._maps[family]
         except KeyError:
@@ -114,7 +114,7 @@ class _Scan:
     def __init__(
         self,
         family: Family,
-        ordered: "_OrderedMap",
+        ordered: _OrderedMap,
         start: bytes,
         end: bytes | None,
         *,
@@ -127,7 +127,7 @@ class _Scan:
         """The value of a key is None if the key did not exist."""
         self._rest: Iterator[bytes] | None = self._keys(ordered)
 
-    def __iter__(self) -> "_Scan":
+    def __iter__(self) -> _Scan:
         return self
 
     def __next__(self) -> tuple[bytes, bytes]:
@@ -159,13 +159,13 @@ class _Scan:
         if keys:
             self._rest = self._merged_keys(old)
 
-    def _merged_keys(self, old: "_OrderedMap") -> Iterator[bytes]:
+    def _merged_keys(self, old: _OrderedMap) -> Iterator[bytes]:
         """The live and the old keys. A generator, so that it starts after the write."""
         merged = merge(self._keys(self._map), self._keys(old), reverse=self._reverse)
         for key, _ in groupby(merged):
             yield key
 
-    def _keys(self, ordered: "_OrderedMap") -> Iterator[bytes]:
+    def _keys(self, ordered: _OrderedMap) -> Iterator[bytes]:
         return ordered.irange(self._start, self._end, (True, False), self._reverse)
 
     def invalidate(self) -> None:

@@ -48,7 +48,7 @@ class WatchStream:
     """
 
     def __init__(
-        self, hub: "WatchHub", authorize: Authorize | None, report: Report | None, budget: Share
+        self, hub: WatchHub, authorize: Authorize | None, report: Report | None, budget: Share
     ) -> None:
         self.accepts_redirects = True
         """False if the client may know only this node. Late changes are then better than none."""

@@ -62,7 +62,7 @@ class Watch:
     )
 
     def __init__(
-        self, begin: BeginWatch, owner: "WatchStream", *, scanned: int, budget: WatchBudget
+        self, begin: BeginWatch, owner: WatchStream, *, scanned: int, budget: WatchBudget
     ) -> None:
         """`scanned` is the revision after which the watch starts. `begin` has been validated."""
         self.budget = budget

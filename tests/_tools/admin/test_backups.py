@@ -63,7 +63,7 @@ class Cluster(ClusterAdmin):
 
     async def snapshot(
         self, address: str, *, max_format: int, namespace: str
-    ) -> AsyncGenerator[SaveSnapshotResponse, None]:
+    ) -> AsyncGenerator[SaveSnapshotResponse]:
         name = address[2:4]
         self.taken.append(name)
         if self.error is not None:

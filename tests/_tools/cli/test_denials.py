@@ -15,7 +15,7 @@ from tests.support.node.secured import SecuredNode, secured_node
 pytestmark = [pytest.mark.slow, pytest.mark.disk]
 
 
-def run_as(user: str, node: SecuredNode, *arguments: str) -> "subprocess.CompletedProcess[str]":
+def run_as(user: str, node: SecuredNode, *arguments: str) -> subprocess.CompletedProcess[str]:
     environment = {
         **os.environ,
         "KVORUM_TARGET": node.address,

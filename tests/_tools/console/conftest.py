@@ -94,7 +94,7 @@ async def store(guarded: GuardedCluster) -> AsyncIterator[KV]:
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def browser() -> "AsyncIterator[Browser]":
+async def browser() -> AsyncIterator[Browser]:
     from tests.support.web.browser import chromium  # noqa: PLC0415 - playwright is optional
 
     async with chromium() as running:
@@ -102,7 +102,7 @@ async def browser() -> "AsyncIterator[Browser]":
 
 
 @pytest_asyncio.fixture(loop_scope="module")
-async def visit(browser: "Browser", guarded: GuardedCluster) -> "AsyncIterator[Visit]":
+async def visit(browser: Browser, guarded: GuardedCluster) -> AsyncIterator[Visit]:
     """`await visit("/keys", user="reader", read_only=True)` starts a console and opens a page.
 
     With `kv`, the console shows this store instead of the cluster.

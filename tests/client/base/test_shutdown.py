@@ -1,7 +1,6 @@
 """Stores work, and stay quiet, while gRPC or the interpreter shuts down."""
 
 import asyncio
-import sys
 from pathlib import Path
 
 import pytest
@@ -11,10 +10,6 @@ from tests.support.client.fake_watches import WatchingNode
 from tests.support.programs import run_program
 
 pytestmark = pytest.mark.slow
-
-starts_threads = pytest.mark.skipif(
-    sys.version_info[:2] == (3, 12), reason="Python 3.12 can refuse to start threads at this time"
-)
 
 LATE_THREAD = "threading.Thread(target=lambda: (threading.main_thread().join(), work())).start()"
 
@@ -36,7 +31,6 @@ atexit.register(lambda: (work(), kv.close(), print(kv)))
     assert (sums, store.endswith("closed>")) == (["2", "3"], True)
 
 
-@starts_threads
 def test_a_late_thread_opens_the_first_store(target: str) -> None:
     """Some modules of the standard library cannot be imported any more at this time."""
     program = """
@@ -49,7 +43,6 @@ def work():
     assert run_program(program + LATE_THREAD, target) == ["1"]
 
 
-@starts_threads
 def test_a_late_thread_gets_the_usual_error_for_an_unreachable_node() -> None:
     """The client resolves the name to explain the failure, for which asyncio uses an executor."""
     program = """

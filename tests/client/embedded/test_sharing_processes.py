@@ -33,7 +33,7 @@ guest._CONNECTING_SECONDS = owner._LEAVING_SECONDS = 30
 
 
 @contextmanager
-def started(program: str, directory: Path) -> "Iterator[subprocess.Popen[str]]":
+def started(program: str, directory: Path) -> Iterator[subprocess.Popen[str]]:
     """Run a program until the end of the block, which begins when it has printed "open"."""
     command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", BEGINNING + program]
     with subprocess.Popen(
@@ -46,7 +46,7 @@ def started(program: str, directory: Path) -> "Iterator[subprocess.Popen[str]]":
             process.kill()
 
 
-def next_line(process: "subprocess.Popen[str]") -> str:
+def next_line(process: subprocess.Popen[str]) -> str:
     assert process.stdout is not None
     return process.stdout.readline().strip()
 

@@ -44,7 +44,7 @@ async def has_inactive_member(admin: ClusterAdmin) -> bool:
     return view is not None and not all(member.active for member in view.members)
 
 
-async def count_while(kv: KV, happening: "asyncio.Future[None]") -> int:
+async def count_while(kv: KV, happening: asyncio.Future[None]) -> int:
     """Add to a counter until the future is done, and some more. Returns the number of additions."""
 
     async def count() -> int:

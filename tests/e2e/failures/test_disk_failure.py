@@ -34,7 +34,7 @@ def free(filler: Path) -> None:
     filler.unlink()
 
 
-def process_of(cluster: LocalCluster, name: str) -> "subprocess.Popen[bytes]":
+def process_of(cluster: LocalCluster, name: str) -> subprocess.Popen[bytes]:
     process = cluster.node(name).process
     assert process is not None
     return next(child for child in processes._children if child.pid == process.pid)

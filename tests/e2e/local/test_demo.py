@@ -25,7 +25,7 @@ SCRIPT = Path(demo.__file__)
 OUT = Console(quiet=True)
 
 
-def start(directory: Path, *arguments: str) -> "subprocess.Popen[str]":
+def start(directory: Path, *arguments: str) -> subprocess.Popen[str]:
     return subprocess.Popen(
         [sys.executable, str(SCRIPT), *arguments],
         stdout=subprocess.PIPE,

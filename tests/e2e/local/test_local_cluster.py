@@ -392,7 +392,7 @@ def test_errors_of_the_commands_are_one_line_and_status_1(tmp_path: Path) -> Non
         assert ran.err.count("\n") == 1
 
 
-def start(*arguments: str) -> "subprocess.Popen[bytes]":
+def start(*arguments: str) -> subprocess.Popen[bytes]:
     line = [sys.executable, "-m", "kvorum", *arguments]
     return subprocess.Popen(line, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
 

@@ -23,7 +23,7 @@ class Machine:
     environment: dict[str, str]
     directory: Path
 
-    def start(self, command: list[str]) -> "subprocess.Popen[str]":
+    def start(self, command: list[str]) -> subprocess.Popen[str]:
         pipe = subprocess.PIPE
         return subprocess.Popen(
             command, env=self.environment, cwd=self.directory, stdout=pipe, stderr=pipe, text=True
@@ -141,7 +141,6 @@ print(os.environ["GRPC_ENABLE_FORK_SUPPORT"])
 
 
 def test_macos_starts_programs_while_connected(macos: Machine, three_nodes: LocalCluster) -> None:
-    """The programs crash only with a newer grpcio, as in `make test-newest`."""
     assert macos.python(SUBPROCESSES, three_nodes.target) == "0\n"
 
 

@@ -105,7 +105,7 @@ async def test_failed_writes_may_be_stored_or_not(kv: kvorum.KV) -> None:
         assert done.broken.count == broken
 
 
-def start(cluster: LocalCluster, *arguments: str) -> "subprocess.Popen[str]":
+def start(cluster: LocalCluster, *arguments: str) -> subprocess.Popen[str]:
     return subprocess.Popen(
         [sys.executable, str(SCRIPT), "--target", cluster.target, *arguments],
         stdout=subprocess.PIPE,

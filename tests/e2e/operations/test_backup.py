@@ -264,7 +264,7 @@ async def fill(kv: KV) -> None:
         )
 
 
-async def ended(process: "subprocess.Popen[str]") -> tuple[int, str]:
+async def ended(process: subprocess.Popen[str]) -> tuple[int, str]:
     _, said = await asyncio.to_thread(process.communicate, timeout=shell.END_SECONDS)
     assert "Traceback" not in said
     return process.returncode, said

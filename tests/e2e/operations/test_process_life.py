@@ -86,7 +86,7 @@ class Node:
 
     def start(
         self, *arguments: str, before: str = "", stdin: int | None = None
-    ) -> "subprocess.Popen[str]":
+    ) -> subprocess.Popen[str]:
         """Start the node. The code `before` runs first."""
         main = f"{before}\nfrom kvorum._tools.cli import main\nmain()"
         self.process = subprocess.Popen(

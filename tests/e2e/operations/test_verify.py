@@ -65,14 +65,14 @@ def alter_a_bit(node: LocalNode) -> None:
         engine.close()
 
 
-def start(node: LocalNode) -> "subprocess.Popen[str]":
+def start(node: LocalNode) -> subprocess.Popen[str]:
     """Start the node as a child process, so that the test gets its exit status."""
     return shell.start(
         ["node", node.name, "--data-dir", str(node.data_dir), "--listen", node.address]
     )
 
 
-async def end_of(process: "subprocess.Popen[str]") -> tuple[int, str]:
+async def end_of(process: subprocess.Popen[str]) -> tuple[int, str]:
     """The exit status and the output on stderr."""
     _, said = await asyncio.to_thread(process.communicate, timeout=shell.END_SECONDS)
     return process.returncode, said

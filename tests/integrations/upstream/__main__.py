@@ -44,7 +44,6 @@ NEEDS_CLASS = "expects an instance of SimpleCache or of its serializer"
 READS_ATTRIBUTE = "reads a private attribute of SimpleCache"
 OTHER_BACKENDS = "needs the client libraries of other backends"
 TOO_LARGE = "needs a moving window with 1,000,000 hits; kvorum refuses more than 10,000"
-NEEDS_DJANGO_6 = "django-tasks needs Django 6, because the package django-tasks has no tests"
 
 SUITES = {
     "django": Suite(
@@ -132,11 +131,6 @@ def main() -> int:
     parser.add_argument("--target", help="an empty store; memory: and a new cluster by default")
     arguments = parser.parse_args()
     suites = arguments.suites or list(SUITES)
-    if "django-tasks" in suites and int(version("Django").partition(".")[0]) < 6:
-        if arguments.suites:
-            parser.error(NEEDS_DJANGO_6)
-        print(f"excluded: {NEEDS_DJANGO_6}")
-        suites.remove("django-tasks")
     with tempfile.TemporaryDirectory(prefix="kvorum-upstream-") as name:
         directory = Path(name)
         tests = {one: download(SUITES[one], directory / one) for one in suites}

@@ -42,7 +42,7 @@ async def is_present(node: DrivenNode, key: bytes) -> bool:
     return reply.get.HasField("record")
 
 
-async def confirmed_get(node: DrivenNode, key: bytes) -> "asyncio.Task[Reply]":
+async def confirmed_get(node: DrivenNode, key: bytes) -> asyncio.Task[Reply]:
     node.sent.clear()
     reading = asyncio.create_task(ask_one(Dispatcher(node.group), get(1, key)))
     node.hear(heartbeat_reply(1, read_round=(await node.said(Heartbeat)).read_round))

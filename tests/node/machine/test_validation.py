@@ -342,7 +342,7 @@ def _validate(request: GetRequest | ListRequest) -> None:
 
 
 @pytest.mark.parametrize("kind", [GetRequest, ListRequest])
-def test_the_consistency_of_a_read(kind: type[GetRequest] | type[ListRequest]) -> None:
+def test_the_consistency_of_a_read(kind: type[GetRequest | ListRequest]) -> None:
     for revision in (0, 1, 2**63 - 1):
         _validate(kind(revision=revision))
     with pytest.raises(InvalidArgument, match=r"the revision is -1: .* 0 for the newest"):

@@ -60,7 +60,7 @@ async def restore(
     partitions: int = 0,
     before_last: Callable[[], Awaitable[object]] | None = None,
 ) -> int:
-    async def stream() -> AsyncGenerator[SaveSnapshotResponse, None]:
+    async def stream() -> AsyncGenerator[SaveSnapshotResponse]:
         for part in parts[:-1]:
             yield part
         if before_last is not None:
@@ -156,7 +156,7 @@ async def test_a_restore_needs_files_for_all_its_partitions_on_one_node(
         parts = await saved(nodes)
         create = CreateNamespace(name="shop", partitions=6, settings={"replicas": 1})
 
-        async def stream() -> AsyncGenerator[SaveSnapshotResponse, None]:
+        async def stream() -> AsyncGenerator[SaveSnapshotResponse]:
             for part in [*parts] * create.partitions:
                 yield part
 
@@ -186,7 +186,7 @@ async def test_a_restore_that_fails_or_is_cancelled_leaves_nothing(tmp_path: Pat
         bounds = node.space_monitor.bounds
         for tight in (replace(bounds, min_free_bytes=1 << 60), replace(bounds, quota_bytes=1)):
 
-            async def shrink(tight: Bounds = tight) -> AsyncGenerator[SaveSnapshotResponse, None]:
+            async def shrink(tight: Bounds = tight) -> AsyncGenerator[SaveSnapshotResponse]:
                 node.space_monitor.bounds = tight
                 yield parts[0]
 

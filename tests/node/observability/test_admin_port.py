@@ -41,7 +41,7 @@ def with_admin_port(directory: Path, **changes: Any) -> NodeConfig:
 
 
 @asynccontextmanager
-async def started(config: NodeConfig) -> AsyncIterator["asyncio.Task[None]"]:
+async def started(config: NodeConfig) -> AsyncIterator[asyncio.Task[None]]:
     """A server that may be stopped before it serves."""
     task = asyncio.create_task(serve(config))
     try:

@@ -95,7 +95,9 @@ class Cluster:
             return [one.reports.heard[sender.id].at for one in others for sender in others]
 
         async def until_newer(last: list[float]) -> None:
-            await eventually(lambda: all(map(operator.gt, times(), last)), pause_seconds=0.01)
+            await eventually(
+                lambda: all(map(operator.gt, times(), last, strict=False)), pause_seconds=0.01
+            )
 
         await until_newer(times())
         await until_newer(times())

@@ -55,7 +55,7 @@ async def n1(disk: ScriptedDisk) -> AsyncIterator[Node]:
     await node.stop()
 
 
-def write(node: Node) -> "asyncio.Future[Any]":
+def write(node: Node) -> asyncio.Future[Any]:
     commands = CommandBatch(commands=[Command(transaction=Transaction(operations=[put(b"k")]))])
     deadline = asyncio.get_running_loop().time() + 3600
     return node.replica.group.submit(commands.SerializeToString(), 1, deadline=deadline)

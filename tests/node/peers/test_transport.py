@@ -97,7 +97,7 @@ class Peer:
     async def _stream(
         self,
         messages: AsyncIterator[raft_pb2.PeerMessage],
-        context: "grpc.aio.ServicerContext[raft_pb2.PeerMessage, raft_pb2.PeerStreamClosed]",
+        context: grpc.aio.ServicerContext[raft_pb2.PeerMessage, raft_pb2.PeerStreamClosed],
     ) -> raft_pb2.PeerStreamClosed:
         self.streams += 1
         try:

@@ -38,7 +38,7 @@ class Follower(DrivenNode):
         self.hear(heartbeat(1))
         await self.settle()
 
-    async def get(self, caller: Caller | None = None) -> "asyncio.Task[list[Reply]]":
+    async def get(self, caller: Caller | None = None) -> asyncio.Task[list[Reply]]:
         reading = asyncio.create_task(execute(self.dispatcher, [get(1, b"k")], caller=caller))
         await self.settle()
         return reading

@@ -66,7 +66,7 @@ async def get(address: str) -> None:
 
 
 async def restore(address: str, backup: list[SaveSnapshotResponse]) -> None:
-    async def parts() -> AsyncGenerator[SaveSnapshotResponse, None]:
+    async def parts() -> AsyncGenerator[SaveSnapshotResponse]:
         for part in backup:
             yield part
 

@@ -66,7 +66,7 @@ class ModelDisk(MemoryEngine):
     def sync(self) -> None:
         self.synced = len(self.written)
 
-    def after_crash(self, kept: int) -> "ModelDisk":
+    def after_crash(self, kept: int) -> ModelDisk:
         """The disk after a crash that has lost all writes except the first ones."""
         disk = ModelDisk()
         for batch in self.written[:kept]:

@@ -7,7 +7,7 @@ import typing
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any, TypedDict
+from typing import TYPE_CHECKING, Annotated, Any, TypeAliasType, TypedDict
 
 import flask
 import msgspec
@@ -17,7 +17,6 @@ from django.http import HttpResponse
 from fastapi import Depends, FastAPI, Response
 from httpx import ASGITransport, AsyncClient
 from pydantic import BaseModel, JsonValue
-from typing_extensions import TypeAliasType
 
 import kvorum
 from kvorum import KV, Codec, InvalidArgument
@@ -54,7 +53,7 @@ async def one() -> User:
     return ANN
 
 
-async def point() -> "Point":
+async def point() -> Point:
     return POINT
 
 
@@ -66,7 +65,7 @@ def by_a_function_that_is_not_async() -> Awaitable[User]:
     return one()
 
 
-async def known_to_type_checkers_alone() -> "Decimal":
+async def known_to_type_checkers_alone() -> Decimal:
     return 5  # type: ignore[return-value]  # as far as the cache goes
 
 

@@ -94,7 +94,7 @@ class Price(int):
     currency: object
 
     @classmethod
-    def of(cls, currency: object) -> "Price":
+    def of(cls, currency: object) -> Price:
         price = cls(5)
         price.currency = currency
         return price

@@ -8,14 +8,14 @@ from decimal import Decimal
 from enum import IntEnum
 from pathlib import Path
 from types import ModuleType
-from typing import Annotated, Any, Literal, NamedTuple, NewType
+from typing import Annotated, Any, Literal, NamedTuple, NewType, TypeAliasType
 from uuid import UUID
 
 import msgspec
 import pydantic
 import pytest
 from pydantic import AfterValidator, BaseModel, Field, PlainSerializer, PlainValidator, create_model
-from typing_extensions import TypeAliasType, TypedDict
+from typing_extensions import TypedDict
 
 import kvorum
 from kvorum import KV, IndexEntry, IndexRequired, InvalidArgument, UniqueViolation
@@ -48,7 +48,7 @@ class Card(BaseModel):
 
 class Transfer(BaseModel):
     iban: str = "none"
-    next: "Transfer | None" = None
+    next: Transfer | None = None
 
 
 def users(kv: KV, index: Index | None = None, type: Any = None) -> Collection[Any]:
@@ -109,7 +109,7 @@ def test_the_definition_of_an_annotation(case: Any) -> None:
 
 async def test_a_search_before_pydantic_can_find_a_class(memory: KV) -> None:
     class Order(BaseModel):
-        paid: "Later"
+        paid: Later
 
     app = users(memory, Index("paid.sum"), Order)
     assert await ids(app) == ""

@@ -134,7 +134,7 @@ class Writers:
         while not self._stopping:
             try:
                 await self._operate(chance)
-            except (UniqueViolation, Conflict):
+            except UniqueViolation, Conflict:
                 self.refused += 1
             self.done += 1
 

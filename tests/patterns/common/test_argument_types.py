@@ -114,7 +114,7 @@ class Caller:
             return None
         try:
             return await self.call(owner, name, **wrong)
-        except (KvorumError, TimeoutError):
+        except KvorumError, TimeoutError:
             return None
         except Exception as error:  # noqa: BLE001 - the test reports all of them
             if not (name == "peek" and isinstance(error, KeyError)):  # its result for a miss

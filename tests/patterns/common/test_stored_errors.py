@@ -13,7 +13,7 @@ from kvorum.patterns import FeatureFlags
 class Request:
     """A local variable of a caller."""
 
-    def __init__(self, alive: "WeakSet[Request]") -> None:
+    def __init__(self, alive: WeakSet[Request]) -> None:
         alive.add(self)
 
 

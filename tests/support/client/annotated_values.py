@@ -4,11 +4,11 @@ from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, make_dataclass
 from enum import IntEnum, StrEnum
-from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
+from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeAliasType, TypeVar
 from uuid import UUID
 
 from pydantic import BaseModel, create_model
-from typing_extensions import TypeAliasType, TypedDict
+from typing_extensions import TypedDict
 
 from kvorum.patterns.counter import Count
 

@@ -64,7 +64,7 @@ def succeed(call: Call) -> Reply:
     return reply
 
 
-def not_leader(leader: "FakeNode | None" = None, *, address: str = "") -> Script:
+def not_leader(leader: FakeNode | None = None, *, address: str = "") -> Script:
     """Refuse every call, and name the leader if there is one."""
     metadata = {"leader": leader.name, "address": address or leader.address} if leader else {}
 
@@ -162,17 +162,17 @@ class FakeNode:
     def open_streams(self) -> int:
         return len(self._streams)
 
-    def lead(self, *, term: int, address: str = "", members: Sequence["FakeNode"] = ()) -> None:
+    def lead(self, *, term: int, address: str = "", members: Sequence[FakeNode] = ()) -> None:
         """Report on all streams that this node is the leader."""
         self.follow(self, term=term, address=address, members=members)
 
     def follow(
         self,
-        leader: "FakeNode | None",
+        leader: FakeNode | None,
         *,
         term: int,
         address: str = "",
-        members: Sequence["FakeNode"] = (),
+        members: Sequence[FakeNode] = (),
     ) -> None:
         """Report the leader on all streams."""
         self._leadership = Leadership(
@@ -223,7 +223,7 @@ class FakeNode:
         if stream.broken.is_set():
             await context.abort(grpc.StatusCode.UNAVAILABLE, "scripted to break")
 
-    async def _read(self, requests: AsyncIterator[SessionRequest], stream: "_Stream") -> None:
+    async def _read(self, requests: AsyncIterator[SessionRequest], stream: _Stream) -> None:
         await self.reading.wait()
         async for message in requests:
             kept = SessionRequest()

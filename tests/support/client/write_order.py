@@ -130,7 +130,7 @@ class Writer:
         try:
             yield one
             one.outcome = "acknowledged"
-        except (DeadlineExceeded, NoNodeReachable):
+        except DeadlineExceeded, NoNodeReachable:
             if not may_time_out:
                 raise
             one.outcome = "timed out"

@@ -102,7 +102,7 @@ class ReusedCluster:
             if was_restarted:
                 await agreed_content(cluster)
                 self._processes = processes
-        except (KvorumError, LocalClusterError):
+        except KvorumError, LocalClusterError:
             return False
         voters = {node.name: Member.VOTER for node in nodes}
         return view is not None and {one.name: one.kind for one in view.members} == voters

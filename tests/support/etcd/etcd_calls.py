@@ -21,7 +21,7 @@ async def call(kv: KV, name: str, /, **fields: Any) -> Any:
     return await method(method.request(**fields), Caller(kv))
 
 
-def stream(kv: KV, name: str, *requests: Message) -> AsyncGenerator[Any, None]:
+def stream(kv: KV, name: str, *requests: Message) -> AsyncGenerator[Any]:
     """Call a method such as "Observe" with a stream that ends after these requests."""
 
     async def sent() -> AsyncIterator[Message]:

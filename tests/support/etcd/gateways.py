@@ -43,7 +43,7 @@ async def gateway(
 
 @dataclass(frozen=True)
 class GatewayProcess:
-    process: "subprocess.Popen[str]"
+    process: subprocess.Popen[str]
     grpc: str
     http: str
 

@@ -68,7 +68,7 @@ class File:
 class State:
     """Follows the contract of `Engine.reclaim`, in steps of up to STEP_BYTES."""
 
-    def __init__(self, disk: "ModelDisk", size: int) -> None:
+    def __init__(self, disk: ModelDisk, size: int) -> None:
         self.files = [File(FILE_BYTES, FILE_BYTES) for _ in range(size // FILE_BYTES)]
         self.files = self.files or [File(size, size)]
         self.holds: list[list[File]] = []

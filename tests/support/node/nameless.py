@@ -21,7 +21,7 @@ class Nameless:
     address: str
     settings: dict[str, Any] = field(default_factory=dict)
     python: str = sys.executable
-    process: "subprocess.Popen[bytes] | None" = None
+    process: subprocess.Popen[bytes] | None = None
     name: str = ""
     """Only for a start with the name that `kvorum member add` has printed."""
 

@@ -37,7 +37,7 @@ class Disk:
         self._unsynced: list[_Contents] = []
 
     @property
-    def _contents(self) -> "_Contents":
+    def _contents(self) -> _Contents:
         return self.snapshot, self.log, self.hard_state
 
     @property

@@ -233,7 +233,7 @@ class Group:
         term: int = 0,
         settings: Settings = SETTINGS,
         seed: int = 0,
-    ) -> "Group":
+    ) -> Group:
         randint = Random(seed).randint
         return cls(
             {

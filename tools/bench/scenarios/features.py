@@ -99,7 +99,7 @@ class Worker:
         self._process = process
 
     @classmethod
-    async def start(cls, stack: AsyncExitStack, store: Store, group: str) -> "Worker":
+    async def start(cls, stack: AsyncExitStack, store: Store, group: str) -> Worker:
         directory = stores.new_directory(stack)
         settings = {"store": store.kind, "target": store.address or str(directory / "data")}
         settings |= {"group": group, "directory": str(directory), "servers": store.servers}

@@ -215,7 +215,7 @@ class _Feed:
                 await self._receive()
             except Compacted:
                 raise
-            except (KvorumError, TimeoutError):
+            except KvorumError, TimeoutError:
                 await self.close()
         if self.random.random() < STALLED:
             await asyncio.sleep(self.random.uniform(0, 3) * self._program.staleness_seconds)

@@ -111,7 +111,7 @@ class Program:
         self,
         number: int,
         *,
-        around: "Simulation",
+        around: Simulation,
         oracle: Oracle,
         random: Random,
         kind: str,
@@ -192,7 +192,7 @@ class Program:
 
     # The work of the program.
 
-    def connect(self) -> "CheckedBackend":
+    def connect(self) -> CheckedBackend:
         return CheckedBackend(self)
 
     async def work(self, kv: KV) -> None:
@@ -300,7 +300,7 @@ class CheckedBackend:
             oracle.written(identity, transaction, floor, lambda ran: same_result(result, ran))
         return reply
 
-    def watch(self, begin: BeginWatch, *, timeout_seconds: float) -> "Feed":
+    def watch(self, begin: BeginWatch, *, timeout_seconds: float) -> Feed:
         del timeout_seconds
         return Feed(self._program, begin.after_revision)
 

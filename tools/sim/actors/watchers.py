@@ -111,7 +111,9 @@ class Heard:
         self._is_complete_before(revision)
         self.through = revision
         expected = self._wanted(revision)
-        if len(expected) != len(changes) or not all(map(self._fits, expected, _sorted(changes))):
+        if len(expected) != len(changes) or not all(
+            map(self._fits, expected, _sorted(changes), strict=False)
+        ):
             self._report(f"is told of {revision} as {_sorted(changes)}, not {expected}")
 
     def _is_complete_before(self, revision: int) -> None:
@@ -207,7 +209,7 @@ class Watcher:
         """Read fast, and do not change the node at random times any more."""
         self._restlessness, self._slowness_us = 0.0, 0
 
-    def hears(self, stream: "Stream", response: WatchResponse) -> bool:
+    def hears(self, stream: Stream, response: WatchResponse) -> bool:
         """Process a message. Returns whether the watcher still uses this stream."""
         if stream is not self._stream:
             return False
@@ -244,7 +246,7 @@ class Watcher:
         self._heard_us = self.scheduler.now_us
         self.scheduler.after(PATIENCE_TICKS * self.tick_us, self._look, self._stream)
 
-    def _look(self, stream: "Stream") -> None:
+    def _look(self, stream: Stream) -> None:
         if stream is not self._stream:
             return
         until_us = self._heard_us + PATIENCE_TICKS * self.tick_us
@@ -261,7 +263,7 @@ class Watcher:
             stream.hang_up()
         self.scheduler.after(self.random.randint(0, 5 * self.tick_us), self._connect)
 
-    def _take(self, stream: "Stream", update: WatchUpdate) -> bool:
+    def _take(self, stream: Stream, update: WatchUpdate) -> bool:
         self.note("watcher", self.number, "hears", update.WhichOneof("update"))
         match update.WhichOneof("update"):
             case "begun":

@@ -292,7 +292,7 @@ class StateDigest:
             self.value ^= hash((key, new))
 
     @classmethod
-    def of(cls, records: Mapping[bytes, bytes]) -> "StateDigest":
+    def of(cls, records: Mapping[bytes, bytes]) -> StateDigest:
         digest = cls()
         for key, value in records.items():
             digest.change(key, None, value)

@@ -46,7 +46,7 @@ class Files:
     def size_bytes(self) -> int:
         return len(self.data)
 
-    async def chunks(self, throttle: Throttle, offset: int = 0) -> AsyncGenerator[bytes, None]:
+    async def chunks(self, throttle: Throttle, offset: int = 0) -> AsyncGenerator[bytes]:
         size = self.size_bytes // CHUNKS + 1
         for start in range(offset, self.size_bytes, size):
             await throttle.wait(size)

@@ -45,7 +45,7 @@ class Disk:
         self._dropped = 0  # the number of batches that were removed from the journal
         self._engine: DiskEngine | None = None
 
-    def open(self) -> "DiskEngine":
+    def open(self) -> DiskEngine:
         if self._engine is not None:
             raise AssertionError("the disk is open in another process")
         self._engine = DiskEngine(self)

@@ -127,7 +127,7 @@ class NodeLoop:
     def is_closed(self) -> bool:
         return False
 
-    def create_future(self) -> "asyncio.Future[Any]":
+    def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self._self)
 
     def create_task(
@@ -136,7 +136,7 @@ class NodeLoop:
         *,
         name: str | None = None,
         context: Context | None = None,
-    ) -> "asyncio.Task[T]":
+    ) -> asyncio.Task[T]:
         task = asyncio.Task(coroutine, loop=self._self, name=name or "task", context=context)
         if len(self.tasks) > 20:
             self.tasks = [other for other in self.tasks if not other.done()]
@@ -175,7 +175,7 @@ class NodeLoop:
 
     def run_in_executor(
         self, executor: Executor | None, function: Callable[..., T], *arguments: Any
-    ) -> "asyncio.Future[T]":
+    ) -> asyncio.Future[T]:
         future = self.create_future()
         work = partial(function, *arguments) if arguments else function
 

@@ -177,7 +177,7 @@ class _Connection:
         self._receiving = process.loop.create_task(receiving)
         self._receiving.add_done_callback(self._received)
 
-    def _received(self, task: "asyncio.Task[Index | Incomplete]") -> None:
+    def _received(self, task: asyncio.Task[Index | Incomplete]) -> None:
         if task.cancelled():
             self._reply(Interrupted("the recipient has given up"))
             return

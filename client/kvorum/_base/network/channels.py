@@ -135,8 +135,8 @@ def _connect(
     pings = dict(_PING_OPTIONS)
     if for_uploads:
         pings["grpc.http2.ping_timeout_ms"] = QUEUED_PING_TIMEOUT_MS
-    # gRPC's own attempts cannot be turned off. Their backoff must be short nevertheless: in
-    # grpcio 1.74, its timer outlives the channel, and a fork has to wait for it.
+    # gRPC's own attempts cannot be turned off. Their backoff must be short nevertheless: its
+    # timer can outlive the channel, and a fork has to wait for it.
     max_pause_seconds = MAX_REDIAL_SECONDS if pause_seconds else MIN_REDIAL_SECONDS
     options = [
         *_OPTIONS,

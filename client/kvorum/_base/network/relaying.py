@@ -43,5 +43,5 @@ async def accepts_tls(address: str, security: Security) -> bool:
     name = security.server_name(address) or reached_at.rpartition(":")[0]
     try:
         return not await find_tls_problem(reached_at, security.tls.context(), name)
-    except (OSError, CertificateInvalid):
+    except OSError, CertificateInvalid:
         return False

@@ -4,7 +4,6 @@
     windows.py         the functions of Windows that Python does not offer
     pipes.py           the same error for a closed pipe on all systems
     clocks.py          clocks that keep running in tests that freeze the time
-    coroutine_marks.py marks a function that returns a coroutine, also on Python 3.11
     guard.py           the process that ends a command with all its descendants
     guarded_process.py starts a program below such a guard, for workers
 

@@ -4,13 +4,12 @@ The handlers start gRPC's threads again in each child. If `subprocess` uses fork
 it then closes the files that these threads poll, and newer versions of gRPC abort the child.
 kvorum does not need the handlers (forks.py), but a program that uses gRPC itself can need them.
 
-The only switch is an environment variable, which gRPC reads once: before grpcio 1.86 when it is
-imported, and since then when it first starts. kvorum sets the variable only for these two steps, so
-other programs do not inherit it. A value that the user has set is kept.
+The only switch is an environment variable, which gRPC reads when it first starts. kvorum sets the
+variable only for this step, so other programs do not inherit it. A value that the user has set is
+kept.
 """
 
 import os
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache
@@ -18,13 +17,6 @@ from importlib import import_module
 from typing import Final
 
 _VARIABLE: Final = "GRPC_ENABLE_FORK_SUPPORT"
-
-
-def import_grpc() -> None:
-    """Call this before importing modules that import gRPC."""
-    if "grpc" not in sys.modules:
-        with _disabled():
-            import_module("grpc")
 
 
 @cache

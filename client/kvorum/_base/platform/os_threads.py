@@ -24,10 +24,10 @@ from kvorum._base.platform.process_stamp import ProcessStamp
 P = ParamSpec("P")
 T = TypeVar("T")
 
-_running: Final[dict[int, "OSThread"]] = {}
+_running: Final[dict[int, OSThread]] = {}
 """The threads that were started under gevent, by their IDs. `threading` does not know them."""
 
-_workers: Final["WeakSet[WorkerThread]"] = WeakSet()
+_workers: Final[WeakSet[WorkerThread]] = WeakSet()
 
 _EXIT_SECONDS: Final = 10.0
 """How long the exit of a process waits for a function of a `WorkerThread`."""
@@ -103,7 +103,7 @@ class WorkerThread(Executor):
             thread = OSThread(self._run, self._name)
             try:
                 thread.start()
-            except RuntimeError:  # Python 3.12 starts no threads for `atexit` handlers.
+            except RuntimeError:  # The process is ending, or has too many threads.
                 work()
                 return
             self._thread = thread
@@ -152,7 +152,7 @@ class _LastHandlers(dict[Callable[[], object], None]):
 
 
 @cache
-def _last_handlers() -> "ref[_LastHandlers]":
+def _last_handlers() -> ref[_LastHandlers]:
     handlers = _LastHandlers({_halt_workers: None})
     atexit.register(handlers)
     return ref(handlers)

@@ -225,7 +225,7 @@ def raise_open_files_limit(wanted: int = _UNLIMITED) -> None:
         _resource.setrlimit(_resource.RLIMIT_NOFILE, (soft, hard))
 
 
-def count_open_files(process: "psutil.Process") -> int:
+def count_open_files(process: psutil.Process) -> int:
     """Connections count as files. On Windows, so do threads and all other handles."""
     return int(getattr(process, "num_fds" if IS_UNIX else "num_handles")())
 
@@ -296,7 +296,7 @@ SIGSTOP: Final[int] = getattr(signal, "SIGSTOP", 19)
 SIGHUP: Final[signal.Signals | None] = getattr(signal, "SIGHUP", None)
 
 
-def send_signal(process: "psutil.Process", number: int) -> None:
+def send_signal(process: psutil.Process, number: int) -> None:
     """Send SIGTERM, SIGKILL, SIGSTOP or SIGCONT, or on Unix any signal. Raises `psutil.Error`."""
     if IS_UNIX:
         process.send_signal(number)
@@ -311,7 +311,7 @@ def send_signal(process: "psutil.Process", number: int) -> None:
 
 def start_detached(
     command: Sequence[str], environment: dict[str, str], **streams: Any
-) -> "subprocess.Popen[bytes]":
+) -> subprocess.Popen[bytes]:
     """Start a process that neither Ctrl-C nor the end of the terminal reaches."""
     program = None
     if not IS_UNIX and command[0] == sys.executable and sys.prefix != sys.base_prefix:
@@ -339,7 +339,7 @@ def has_handler(number: signal.Signals) -> bool:
         return True
     try:
         status = Path("/proc/self/status").read_bytes()
-    except (FileNotFoundError, PermissionError):
+    except FileNotFoundError, PermissionError:
         return False
     caught = re.search(rb"SigCgt:\s*(\w+)", status)
     return caught is not None and bool(int(caught[1], 16) >> (number - 1) & 1)
@@ -354,7 +354,7 @@ def name_process(name: str) -> None:
 def has_glibc() -> bool:
     try:
         return IS_LINUX and bool(os.confstr("CS_GNU_LIBC_VERSION"))
-    except (ValueError, OSError):
+    except ValueError, OSError:
         return False
 
 

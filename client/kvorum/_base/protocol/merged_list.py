@@ -196,7 +196,7 @@ def _decode(request: ListRequest) -> tuple[_Position, int]:
     try:
         content = urlsafe_b64decode(token + "=" * (-len(token) % 4))[:-_CHECKSUM_BYTES]
         _, records, length = _HEAD.unpack_from(content)
-    except (ValueError, struct.error):
+    except ValueError, struct.error:
         pass
     else:
         rest = content[_HEAD.size :]

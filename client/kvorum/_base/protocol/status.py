@@ -108,7 +108,7 @@ def _retry_delay_seconds(status: Status) -> float | None:
     return None
 
 
-def from_rpc_error(error: "AioRpcError", *, write: bool = False) -> KvorumError:
+def from_rpc_error(error: AioRpcError, *, write: bool = False) -> KvorumError:
     """Convert the error of a failed RPC. It contains a Status if a node has sent it."""
     for key, value in error.trailing_metadata():
         if key == DETAILS_KEY and isinstance(value, bytes):
@@ -116,14 +116,14 @@ def from_rpc_error(error: "AioRpcError", *, write: bool = False) -> KvorumError:
     return _foreign(int(error.code().value[0]), describe(error), write=write)
 
 
-def describe(error: "AioRpcError") -> str:
+def describe(error: AioRpcError) -> str:
     """Return the text of an error. For a failed connection, it contains only address and reason."""
     return _CANNOT_CONNECT.sub(
         lambda found: unquote(found["address"] or ""), error.details() or error.code().name
     )
 
 
-def is_from_node(error: "AioRpcError") -> bool:
+def is_from_node(error: AioRpcError) -> bool:
     """Return whether a node has sent the error. Otherwise gRPC has created it."""
     return any(key == DETAILS_KEY for key, _ in error.trailing_metadata())
 

@@ -43,7 +43,7 @@ class Kind(Enum):
     ADMINISTRATOR = "urn:kvorum:administrator"
 
     @classmethod
-    def of(cls, certificate: x509.Certificate) -> "Kind":
+    def of(cls, certificate: x509.Certificate) -> Kind:
         """Return the purpose of a certificate. CA if it has none of the other URIs."""
         uris = {
             alternative.value

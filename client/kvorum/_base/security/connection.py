@@ -60,7 +60,7 @@ class Security:
     @classmethod
     def of(
         cls, tls: TLS | str | os.PathLike[str] | bool | None, token: TokenSource | None
-    ) -> "Security":
+    ) -> Security:
         """Use the arguments of `kvorum.open`. Environment variables replace those that are None."""
         if tls is None and token is None:
             return cls.from_environment()
@@ -75,7 +75,7 @@ class Security:
         return cls(tls, token)
 
     @classmethod
-    def from_environment(cls, environment: Mapping[str, str] = os.environ) -> "Security":
+    def from_environment(cls, environment: Mapping[str, str] = os.environ) -> Security:
         """Use KVORUM_TLS_CA, KVORUM_TOKEN_FILE and others: see docs/operations/security.md."""
         return cls(cls._tls_of(environment), cls._token_of(environment))
 
@@ -123,7 +123,7 @@ class Security:
         """Return what the next RPC must send. Raises InvalidToken if a file is unusable."""
         return _authorization(self._token or "") if self.has_metadata else ()
 
-    def with_plugin(self) -> "Security":
+    def with_plugin(self) -> Security:
         """Return a copy whose channels let gRPC read the token."""
         other = copy.copy(self)
         other._token = partial(read_token, self._token or "")  # noqa: SLF001 - of this class

@@ -129,7 +129,7 @@ async def _try_tls(
         # accepts it answers, and others close the connection.
         connection.write(_HTTP2_PREFACE)
         return "" if await complete(connection.read) else REJECTS_CLIENT
-    except (ssl.SSLError, ConnectionError):
+    except ssl.SSLError, ConnectionError:
         return REJECTS_CLIENT
 
 

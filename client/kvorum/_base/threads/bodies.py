@@ -20,7 +20,7 @@ from kvorum._base.platform.greenlets import caller_id
 from kvorum._base.platform.primitives import running_loop
 from kvorum._base.platform.signals import is_signal_handler
 
-open_bodies: Final[ContextVar[tuple["Body", ...]]] = ContextVar("open_bodies", default=())
+open_bodies: Final[ContextVar[tuple[Body, ...]]] = ContextVar("open_bodies", default=())
 
 
 class Body:

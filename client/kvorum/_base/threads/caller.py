@@ -16,7 +16,7 @@ from kvorum.errors import Closed
 
 T = TypeVar("T")
 
-_served: Final[ContextVar["tuple[asyncio.Task[object], int] | None"]] = ContextVar(
+_served: Final[ContextVar[tuple[asyncio.Task[object], int] | None]] = ContextVar(
     "_served", default=None
 )
 """The task that runs for a thread, and the ID of this thread. Tasks that the task creates inherit
@@ -95,7 +95,7 @@ async def run_for(thread: int, work: Callable[[], Awaitable[T]]) -> T:
     return await work()
 
 
-def current_caller() -> "asyncio.Task[object] | int":
+def current_caller() -> asyncio.Task[object] | int:
     """Return the thread for which the current task runs, or else the task itself.
 
     The start and the end of a `with` block run in different tasks, but for the same thread.

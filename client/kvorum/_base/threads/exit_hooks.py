@@ -165,7 +165,7 @@ def _on_sigterm(*_: object) -> None:
     try:  # The hooks may need the event loop of this thread, so another thread waits for them.
         process.terminating = OSThread(_terminate, "kvorum SIGTERM")
         process.terminating.start()
-    except RuntimeError:  # Python 3.12 starts no threads after the main thread has ended.
+    except RuntimeError:  # The process is ending, or has too many threads.
         _terminate()
 
 

@@ -24,7 +24,7 @@ T = TypeVar("T")
 _STREAM_END_SECONDS: Final = 1.0
 """How long gRPC's own tasks may take to end after the store is closed."""
 
-awaited_by: Final[ContextVar[tuple["LoopThread", ...]]] = ContextVar("awaited_by", default=())
+awaited_by: Final[ContextVar[tuple[LoopThread, ...]]] = ContextVar("awaited_by", default=())
 """The event loops that may have a coroutine which waits for a callback in the current thread."""
 
 
@@ -168,7 +168,7 @@ class LoopThread:
         self._may_fork_unannounced = forks.may_fork_unannounced()
         self._stamp = ProcessStamp()
 
-    def _send(self, request: "_Request[Any]") -> None:
+    def _send(self, request: _Request[Any]) -> None:
         if not self.is_here and not self._stopped:
             with self._restarting.held():
                 if not self.is_here:
@@ -178,7 +178,7 @@ class LoopThread:
             request.coroutine.close()
             self.check_caller()
 
-    def _schedule(self, request: "_Request[Any]") -> bool:
+    def _schedule(self, request: _Request[Any]) -> bool:
         with self._lock:
             if not self._stopped:
                 self._loop.call_soon_threadsafe(request.begin, self._loop)
@@ -219,7 +219,7 @@ class _Request(Generic[T]):
     __slots__ = ("_ended", "_task", "coroutine")
 
     def __init__(
-        self, coroutine: Coroutine[Any, Any, T], ended: Callable[["_Request[T]"], None]
+        self, coroutine: Coroutine[Any, Any, T], ended: Callable[[_Request[T]], None]
     ) -> None:
         self.coroutine = coroutine
         self._ended = ended

@@ -41,10 +41,10 @@ Wait = Callable[[Coroutine[Any, Any, None], Mailbox], None]
 _BATCH_CALLS: Final = 32
 """Each call of a batch keeps about ten frames on the stack, and Python allows 1,000."""
 
-_current: Final[ContextVar["Together | None"]] = ContextVar("_current", default=None)
+_current: Final[ContextVar[Together | None]] = ContextVar("_current", default=None)
 
 
-def joinable(wait: Wait) -> "Together | None":
+def joinable(wait: Wait) -> Together | None:
     """Return the object whose batch the caller's next call of this event loop can join."""
     together = _current.get()
     return together if together is not None and together.is_open_for(wait) else None

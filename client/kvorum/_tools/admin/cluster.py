@@ -154,7 +154,7 @@ class ClusterAdmin(ClusterClient):
 
     async def snapshot(
         self, address: str, *, max_format: int = 1, namespace: str = ""
-    ) -> AsyncGenerator[cluster_pb2.SaveSnapshotResponse, None]:
+    ) -> AsyncGenerator[cluster_pb2.SaveSnapshotResponse]:
         """Yield all data of a node: a header, chunks and a trailer. Close the generator to cancel.
 
         The data can lack acknowledged writes, because the node may be behind the leader: compare
@@ -209,7 +209,7 @@ class ClusterAdmin(ClusterClient):
     async def restore_namespace(
         self,
         create: namespace_pb2.CreateNamespace,
-        parts: AsyncGenerator[cluster_pb2.SaveSnapshotResponse, None],
+        parts: AsyncGenerator[cluster_pb2.SaveSnapshotResponse],
     ) -> int:
         """Create a namespace with what `snapshot` has yielded for each partition. Returns its ID.
 
@@ -372,7 +372,7 @@ class ClusterAdmin(ClusterClient):
                 cluster_pb2.PromoteMemberResponse,
                 timeout=timeout,
             )
-        except (OutcomeUnknown, DeadlineExceeded):
+        except OutcomeUnknown, DeadlineExceeded:
             view = await self._settled_view(deadline)
             if view is None or _kinds(view).get(name) != cluster_pb2.Member.VOTER:
                 raise
@@ -411,7 +411,7 @@ class ClusterAdmin(ClusterClient):
             except OutcomeUnknown:  # the leader has failed, and the node is still a member
                 if not is_draining:
                     raise
-            except (DeadlineExceeded, Unavailable):  # one slow answer must not end a long wait
+            except DeadlineExceeded, Unavailable:  # one slow answer must not end a long wait
                 if not is_draining or now() - answered_at >= timeout:
                     raise
             await asyncio.sleep(PAUSE_SECONDS)
@@ -432,7 +432,7 @@ class ClusterAdmin(ClusterClient):
                 cluster_pb2.RemoveMemberResponse,
                 timeout=max(PAUSE_SECONDS, deadline - loop.time()),
             )
-        except (OutcomeUnknown, DeadlineExceeded):
+        except OutcomeUnknown, DeadlineExceeded:
             # A leader that has removed itself may stop before it has sent its answer.
             view = await self._settled_view(deadline)
             if view is None or name in _kinds(view):

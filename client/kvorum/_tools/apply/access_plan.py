@@ -47,14 +47,14 @@ class Access:
         roles = {role.name: role for role in rules.roles}
         return cls(roles, {user.name: user for user in rules.users})
 
-    def copy(self) -> "Access":
+    def copy(self) -> Access:
         return Access({**self.roles}, {**self.users})
 
     def holders(self) -> dict[str, str]:
         """Return the names of the users by the IDs of their tokens."""
         return {token.id: name for name, user in self.users.items() for token in user.tokens}
 
-    def steps_to(self, new: "Access") -> Iterator[Step]:
+    def steps_to(self, new: Access) -> Iterator[Step]:
         """Return the differences. If they are sent separately, replacements come first."""
         for name, role in new.roles.items():
             if role != self.roles.get(name):

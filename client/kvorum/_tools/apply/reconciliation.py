@@ -212,7 +212,7 @@ class _Attempt:
         batch = AccessBatch(version=self._version, changes=[step.change for step in together])
         try:
             await self._send(AccessChange(batch=batch), together)
-        except (errors.InvalidArgument, errors.AccessChangeRefused):
+        except errors.InvalidArgument, errors.AccessChangeRefused:
             if (await self._admin.rules()).version != self._version:
                 raise _RulesChanged from None
             if not is_divisible:

@@ -51,7 +51,7 @@ def whole_words() -> Iterator[None]:
 
 
 def from_store(
-    find: "Callable[[KV, typer.Context, str], Awaitable[Iterable[str]]]",
+    find: Callable[[KV, typer.Context, str], Awaitable[Iterable[str]]],
 ) -> Callable[[typer.Context, str], list[str]]:
     """Return a function for the `autocompletion` of an argument.
 
@@ -60,7 +60,7 @@ def from_store(
     """
 
     def complete(ctx: typer.Context, incomplete: str) -> list[str]:
-        async def find_in_time(kv: "KV") -> Iterable[str]:
+        async def find_in_time(kv: KV) -> Iterable[str]:
             async with asyncio.timeout(COMPLETION_SECONDS):
                 return await find(kv, ctx, incomplete)
 
@@ -70,7 +70,7 @@ def from_store(
         namespace = ctx.params.get("namespace") or os.environ.get(NAMESPACE_VARIABLE) or None
         try:
             names = with_store(target, namespace, COMPLETION_SECONDS, find_in_time)
-        except (KvorumError, OSError):  # TimeoutError is an OSError.
+        except KvorumError, OSError:  # TimeoutError is an OSError.
             return []
         return [
             name for name in names if name.startswith(incomplete) and _PLAIN_WORD.fullmatch(name)
@@ -80,6 +80,6 @@ def from_store(
 
 
 @from_store
-async def complete_key(kv: "KV", _: typer.Context, prefix: str) -> Iterable[str]:
+async def complete_key(kv: KV, _: typer.Context, prefix: str) -> Iterable[str]:
     """The first keys with a prefix."""
     return [entry.key for entry in await kv.list(prefix, limit=100, keys_only=True)]

@@ -44,7 +44,7 @@ def read_typed(text: str) -> Any:
     """Parse JSON and return any other text unchanged, like `kvorum put`."""
     try:
         value = json_text.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return text
     return value.text if isinstance(value, json_text.Number) else value
 

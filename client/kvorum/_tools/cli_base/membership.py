@@ -31,7 +31,7 @@ ForceOption = Annotated[
 ]
 
 
-def has_not_started(member: "cluster_pb2.Member") -> bool:
+def has_not_started(member: cluster_pb2.Member) -> bool:
     """Return whether a new member has never been started. `member` must come from the leader.
 
     The match index alone is not enough: a new leader also has a match index of 0 for a voter that
@@ -40,7 +40,7 @@ def has_not_started(member: "cluster_pb2.Member") -> bool:
     return member.joining and not member.active and member.match_index == 0
 
 
-def waiting_text(member: "cluster_pb2.Member", lag: int) -> str:
+def waiting_text(member: cluster_pb2.Member, lag: int) -> str:
     """Return the text of the spinner while a learner becomes a voter."""
     if member.active:
         return f"{member.name} is catching up: {lag:,} entries left"
@@ -64,7 +64,7 @@ def showing_removal(name: str) -> Generator[tuple[Waiting, Callable[[int], None]
     try:
         with waiting(f"removing {escape(name)}") as display:
             yield display, report
-    except (KeyboardInterrupt, KvorumError):
+    except KeyboardInterrupt, KvorumError:
         if is_draining:
             console.err().print(
                 f"{escape(name)} is still draining: repeat this command, or cancel the removal with"
@@ -74,7 +74,7 @@ def showing_removal(name: str) -> Generator[tuple[Waiting, Callable[[int], None]
         raise
 
 
-async def explain_waiting_moves(admin: "ClusterAdmin", name: str) -> None:
+async def explain_waiting_moves(admin: ClusterAdmin, name: str) -> None:
     """Print why replicas cannot leave the member, until the task is cancelled.
 
     The reasons contain sizes that change with each write. They are therefore only printed again

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 @from_store
-async def complete_namespace(kv: "KV", _context: typer.Context, _beginning: str) -> Iterable[str]:
+async def complete_namespace(kv: KV, _context: typer.Context, _beginning: str) -> Iterable[str]:
     return [namespace.name for namespace in (await kv.namespaces.overview()).namespaces]
 
 

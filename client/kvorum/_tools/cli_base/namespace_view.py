@@ -33,7 +33,7 @@ _STYLES: Final = {
 
 
 def describe(
-    namespace: "NamespaceInfo", overview: "Overview", only: "Sequence[GroupInfo]" = ()
+    namespace: NamespaceInfo, overview: Overview, only: Sequence[GroupInfo] = ()
 ) -> dict[str, Any]:
     """Return a namespace for JSON, with all its groups or `only` some."""
     return {
@@ -53,7 +53,7 @@ def describe(
     }
 
 
-def describe_nodes(overview: "Overview") -> dict[str, Any]:
+def describe_nodes(overview: Overview) -> dict[str, Any]:
     """Return the fields of JSON that describe the placement of all namespaces."""
     loads = placement.loads(overview)
     return {
@@ -108,7 +108,7 @@ def waiting_line(groups: Sequence[str], reason: str) -> RenderableType:
     return console.line(f"moves of {_some(groups)} wait: {reason}", "yellow")
 
 
-def settings_text(namespace: "NamespaceInfo", overview: "Overview") -> str:
+def settings_text(namespace: NamespaceInfo, overview: Overview) -> str:
     """Such as `12 partitions, 3 replicas, history 10m, quota 2 GiB`."""
     parts = [_counted(namespace.partitions, "partition")] if namespace.partitions else []
     replicas = placement.replicas_of(namespace, overview)
@@ -118,7 +118,7 @@ def settings_text(namespace: "NamespaceInfo", overview: "Overview") -> str:
     return ", ".join(parts)
 
 
-def namespaces_table(overview: "Overview") -> Table:
+def namespaces_table(overview: Overview) -> Table:
     numbers = ("partitions", "replicas", "history", "size", "quota")
     table = console.new_table("name", *numbers, "state", numbers=numbers)
     for one in overview.namespaces:
@@ -135,7 +135,7 @@ def namespaces_table(overview: "Overview") -> Table:
 
 
 def groups_table(
-    groups: "Sequence[GroupInfo]", namespace: "NamespaceInfo", overview: "Overview"
+    groups: Sequence[GroupInfo], namespace: NamespaceInfo, overview: Overview
 ) -> Table:
     numbers = ("revision", "size")
     table = console.new_table("group", "leader", "replicas", *numbers, "state", numbers=numbers)
@@ -156,7 +156,7 @@ def groups_table(
     return table
 
 
-def nodes_table(overview: "Overview", only: Collection[str] | None = None) -> Table:
+def nodes_table(overview: Overview, only: Collection[str] | None = None) -> Table:
     """The numbers include all namespaces, also with `only` some nodes."""
     numbers, loads = ("replicas", "leaders"), placement.loads(overview)
     table = console.new_table("name", "host", "zone", *numbers, "state", numbers=numbers)
@@ -170,7 +170,7 @@ def nodes_table(overview: "Overview", only: Collection[str] | None = None) -> Ta
     return table
 
 
-def _absence(node: "NodeInfo") -> str:
+def _absence(node: NodeInfo) -> str:
     return "broken link" if node.broken_link else "down"
 
 
@@ -183,7 +183,7 @@ def _state(health: Health) -> Text:
     return Text(str(health), _STYLES[health])
 
 
-def _history(namespace: "NamespaceInfo") -> str:
+def _history(namespace: NamespaceInfo) -> str:
     if namespace.history == math.inf:
         return "forever"
     if namespace.history:
@@ -191,7 +191,7 @@ def _history(namespace: "NamespaceInfo") -> str:
     return "short" if namespace.evict else "default"
 
 
-def _quota(namespace: "NamespaceInfo") -> str:
+def _quota(namespace: NamespaceInfo) -> str:
     size = format_size(namespace.quota) if namespace.quota else "none"
     return f"{size} (evicts)" if namespace.evict else size
 

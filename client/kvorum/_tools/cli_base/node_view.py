@@ -33,7 +33,7 @@ def role_markup(name: str | None) -> str:
     return "[bold green]leader[/]" if name == "leader" else escape(name or "")
 
 
-def print_alarms(statuses: "Iterable[cluster_pb2.GetStatusResponse | None]") -> None:
+def print_alarms(statuses: Iterable[cluster_pb2.GetStatusResponse | None]) -> None:
     """Print the alarms below a table."""
     for message in node_status.alarms(statuses):
         console.out().print(
@@ -45,14 +45,14 @@ def print_alarms(statuses: "Iterable[cluster_pb2.GetStatusResponse | None]") -> 
 
 
 def print_security_warnings(
-    statuses: "Iterable[cluster_pb2.GetStatusResponse | None]",
+    statuses: Iterable[cluster_pb2.GetStatusResponse | None],
 ) -> None:
     """Print the security warnings below a table."""
     for message in node_status.security_warnings(statuses):
         console.out().print(f"[yellow]security:[/] {escape(message)}", soft_wrap=True)
 
 
-def print_feature_level(statuses: "Collection[cluster_pb2.GetStatusResponse]") -> None:
+def print_feature_level(statuses: Collection[cluster_pb2.GetStatusResponse]) -> None:
     """Print the feature level below a table, and why it is not higher."""
     level = max((status.feature_level for status in statuses), default=0)
     if level:
@@ -65,7 +65,7 @@ def print_feature_level(statuses: "Collection[cluster_pb2.GetStatusResponse]") -
         console.out().print(escape(line), soft_wrap=True)
 
 
-def print_problems(statuses: "Collection[cluster_pb2.GetStatusResponse | None]") -> None:
+def print_problems(statuses: Collection[cluster_pb2.GetStatusResponse | None]) -> None:
     """Print the problems of nodes and the stalled members below a table."""
     for problem in node_status.problems(statuses):
         console.out().print(
@@ -82,7 +82,7 @@ def print_problems(statuses: "Collection[cluster_pb2.GetStatusResponse | None]")
         )
 
 
-def print_high_loads(statuses: "Collection[cluster_pb2.GetStatusResponse]") -> None:
+def print_high_loads(statuses: Collection[cluster_pb2.GetStatusResponse]) -> None:
     """Warn of nodes without spare capacity. This is no problem if it is brief, as in an import."""
     for name, load in node_status.loads(statuses).items():
         if load > _HIGH_LOAD:
@@ -92,7 +92,7 @@ def print_high_loads(statuses: "Collection[cluster_pb2.GetStatusResponse]") -> N
             )
 
 
-def space_row(status: "cluster_pb2.GetStatusResponse") -> list[str]:
+def space_row(status: cluster_pb2.GetStatusResponse) -> list[str]:
     """Return the row for a table with SPACE_HEADINGS. Sizes are rounded."""
     from kvorumpb.v1 import cluster_pb2  # noqa: PLC0415 - loaded already if there is a status
 
@@ -110,7 +110,7 @@ def space_row(status: "cluster_pb2.GetStatusResponse") -> list[str]:
     ]
 
 
-def store_size(status: "cluster_pb2.GetStatusResponse") -> str:
+def store_size(status: cluster_pb2.GetStatusResponse) -> str:
     """Empty if the node hides the size from this user."""
     is_hidden = not (status.store_bytes or status.HasField("activity"))
     return "" if is_hidden else format_size(status.store_bytes)

@@ -17,7 +17,7 @@ ForeignOption = Annotated[
 ]
 
 
-async def require_own_partition(kv: "KV", key: str) -> None:
+async def require_own_partition(kv: KV, key: str) -> None:
     """Raise `InvalidArgument` if the store is one partition, and the key's hash selects another."""
     name, number = split_reference(kv.namespace_name)
     if number is None:

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 @contextmanager
-def progress(what: str, total_bytes: int | None = None) -> "Iterator[Progress]":
+def progress(what: str, total_bytes: int | None = None) -> Iterator[Progress]:
     """Show a progress bar for bytes, if stderr is a terminal."""
     from rich import progress as bars  # noqa: PLC0415 - would delay the start of a node
 
@@ -40,7 +40,7 @@ def progress(what: str, total_bytes: int | None = None) -> "Iterator[Progress]":
         yield display
 
 
-def describe(sections: "Sequence[Section]", file_format: int, file_bytes: int) -> dict[str, Any]:
+def describe(sections: Sequence[Section], file_format: int, file_bytes: int) -> dict[str, Any]:
     """Return the fields for `--json`. Except for the sizes, they describe the first state."""
     from kvorum._base.protocol.snapshot_file import NAMESPACES  # noqa: PLC0415 - imports protobuf
 
@@ -53,7 +53,7 @@ def describe(sections: "Sequence[Section]", file_format: int, file_bytes: int) -
     return facts
 
 
-def _describe_namespace(sections: "Sequence[Section]") -> dict[str, Any]:
+def _describe_namespace(sections: Sequence[Section]) -> dict[str, Any]:
     namespace = sections[0].namespace
     groups = [{"name": str(section), **_describe_state(section)} for section in sections]
     return {
@@ -69,7 +69,7 @@ def _sizes(states: Sequence[dict[str, Any]]) -> dict[str, int]:
     return {key: sum(state[key] for state in states) for key in ("record_count", "content_bytes")}
 
 
-def _describe_state(section: "Section") -> dict[str, Any]:
+def _describe_state(section: Section) -> dict[str, Any]:
     from kvorum._base.protocol.snapshot_file import format_of  # noqa: PLC0415 - imports protobuf
 
     header, trailer = section.header, section.trailer

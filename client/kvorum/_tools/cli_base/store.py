@@ -112,11 +112,11 @@ def with_store(
     target: str | None,
     namespace: str | None,
     timeout: float,
-    work: "Callable[[KV], Awaitable[T]]",
+    work: Callable[[KV], Awaitable[T]],
     *,
     create: bool = False,
     helper: bool = False,
-    run: "Callable[[Opening, Callable[[KV], Awaitable[T]]], T] | None" = None,
+    run: Callable[[Opening, Callable[[KV], Awaitable[T]]], T] | None = None,
 ) -> T:
     """Run `work` with the store that is already open, or open the store and close it afterwards.
 
@@ -144,7 +144,7 @@ def with_store(
         ) from None
 
 
-def _run_here(store: "Opening", work: "Callable[[KV], Awaitable[T]]") -> T:
+def _run_here(store: Opening, work: Callable[[KV], Awaitable[T]]) -> T:
     async def session() -> T:
         async with store as kv:
             return await work(kv)
@@ -152,7 +152,7 @@ def _run_here(store: "Opening", work: "Callable[[KV], Awaitable[T]]") -> T:
     return asyncio.run(session())
 
 
-def with_admin(target: str | None, work: "Callable[[ClusterAdmin], Awaitable[T]]") -> T:
+def with_admin(target: str | None, work: Callable[[ClusterAdmin], Awaitable[T]]) -> T:
     """Run `work` with a connection to the nodes of the cluster."""
     from kvorum._tools.admin.cluster import ClusterAdmin  # noqa: PLC0415 - imports grpc
 
@@ -192,7 +192,7 @@ class OpenStore:
         self._runner = asyncio.Runner()
         self._kv = self._runner.run(self._open(timeout))
 
-    async def _open(self, timeout: float) -> "KV":
+    async def _open(self, timeout: float) -> KV:
         namespace = self._namespace or None
         kv = kvorum.open(self.target, namespace=namespace, timeout=timeout, helper=True)
         if not isinstance(parse_target(self.target), Directory):
@@ -209,7 +209,7 @@ class OpenStore:
             has_default or not isinstance(parse_target(target), Cluster)
         )
 
-    def run(self, work: "Callable[[KV], Awaitable[T]]", namespace: str = "") -> T:
+    def run(self, work: Callable[[KV], Awaitable[T]], namespace: str = "") -> T:
         """Run `work`. Ctrl-C cancels the work, but does not close the store."""
 
         async def working() -> T:

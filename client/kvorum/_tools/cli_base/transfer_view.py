@@ -31,7 +31,7 @@ _BAR_COLUMNS: Final = 14
 """The rest of a row then fits into 80 columns."""
 
 
-def print_transfers(statuses: "Collection[Status | None]") -> None:
+def print_transfers(statuses: Collection[Status | None]) -> None:
     """Print the transfers below a table, and why members cannot catch up."""
     found, out = transfers.collect(statuses), console.out()
     if found:
@@ -41,8 +41,8 @@ def print_transfers(statuses: "Collection[Status | None]") -> None:
         out.print(_explain(obstacle), soft_wrap=True)
 
 
-def look_with(admin: "ClusterAdmin") -> Look:
-    async def look() -> "Collection[Status]":
+def look_with(admin: ClusterAdmin) -> Look:
+    async def look() -> Collection[Status]:
         return (await admin.survey()).answers.values()
 
     return look
@@ -87,7 +87,7 @@ class Waiting:
         finally:
             following.cancel()
 
-    def _show(self, found: "Sequence[TransferStatus]") -> None:
+    def _show(self, found: Sequence[TransferStatus]) -> None:
         """Each obstacle is printed once, also to a pipe: the command may never end without help."""
         self._transfers = found
         self.update(self._text)
@@ -105,7 +105,7 @@ def waiting(text: str) -> Generator[Waiting]:
         yield display
 
 
-def _table(found: "Sequence[TransferStatus]", *, has_bars: bool) -> Iterator[RenderableType]:
+def _table(found: Sequence[TransferStatus], *, has_bars: bool) -> Iterator[RenderableType]:
     bar_heading = [""] * has_bars
     numbers = ("done", "left")
     table = console.new_table(

@@ -233,7 +233,7 @@ def _unescape(written: str) -> bytes:
         return _references[digits].encode()
     try:
         return chr(int(digits, 16)).encode()
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise InvalidArgument(f"{written} is not a Unicode character") from None
 
 

@@ -69,7 +69,7 @@ async def leases(_: pb.LeaseLeasesRequest, caller: Caller) -> pb.LeaseLeasesResp
 
 async def keep_alive(
     requests: AsyncIterator[pb.LeaseKeepAliveRequest], caller: Caller
-) -> AsyncGenerator[pb.LeaseKeepAliveResponse, None]:
+) -> AsyncGenerator[pb.LeaseKeepAliveResponse]:
     """Renew the leases in batches, and answer in the order of the requests.
 
     gRPC delivers one request at a time. If each renewal began at once, it would have its own

@@ -78,7 +78,7 @@ async def leader(request: pb.LeaderRequest, caller: Caller) -> pb.LeaderResponse
 
 async def observe(
     requests: AsyncIterator[pb.LeaderRequest], caller: Caller
-) -> AsyncGenerator[pb.LeaderResponse, None]:
+) -> AsyncGenerator[pb.LeaderResponse]:
     """Report the leader, and then each new leader and each new value."""
     request = await anext(requests, pb.LeaderRequest())
     reported: pb.KeyValue | None = None

@@ -68,7 +68,7 @@ class Share:
         """The largest reservation in an idle gateway."""
         return int(min(self.ceiling // self.copies, self.most_bytes))
 
-    def reserve(self, size_bytes: int) -> "Reservation":
+    def reserve(self, size_bytes: int) -> Reservation:
         """Reserve memory for this many bytes. Raise `EtcdError` if there is no room."""
         reservation = Reservation(self)
         reservation.resize(size_bytes)

@@ -45,11 +45,11 @@ class Stream:
     """
 
     request: type[Message]
-    function: Callable[[AsyncIterator[Any], Caller], AsyncGenerator[Message, None]]
+    function: Callable[[AsyncIterator[Any], Caller], AsyncGenerator[Message]]
 
     async def __call__(
         self, requests: AsyncIterator[Message], caller: Caller
-    ) -> AsyncGenerator[Message, None]:
+    ) -> AsyncGenerator[Message]:
         try:
             await revisions.refuse_partitions(caller.kv)
             async with aclosing(self.function(requests, caller)) as responses:

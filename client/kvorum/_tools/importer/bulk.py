@@ -182,7 +182,7 @@ def size_of(record: Record) -> int:
     return RECORD_BYTES + len(record.key) + len(record.value)
 
 
-async def read_ahead(records: Iterable[Record], source: BinaryIO) -> AsyncGenerator[Record, None]:
+async def read_ahead(records: Iterable[Record], source: BinaryIO) -> AsyncGenerator[Record]:
     """Read records in a daemon thread, which reads ahead by a limited amount and closes the source.
 
     Because a thread reads the source, a pipe without data blocks neither the responses of the store

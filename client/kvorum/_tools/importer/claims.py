@@ -25,7 +25,7 @@ class Dispute(NamedTuple):
 class Claims:
     """Who claims which name. A name belongs to a scope, such as a partition or an index."""
 
-    def __init__(self, database: "sqlite3.Connection") -> None:
+    def __init__(self, database: sqlite3.Connection) -> None:
         self._database = database
 
     def dispute(self) -> Dispute | None:

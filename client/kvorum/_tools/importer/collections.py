@@ -35,7 +35,7 @@ def indexes_in(record: Record) -> dict[str, bool] | None:
         stored = json.loads(record.value)
         indexes = (stored.get("reindexing") or {}).get("indexes", {}) | stored["indexes"]
         return {f"{name}:{index}": bool(one.get("complete")) for index, one in indexes.items()}
-    except (AttributeError, LookupError, RecursionError, TypeError, ValueError):
+    except AttributeError, LookupError, RecursionError, TypeError, ValueError:
         return None
 
 
@@ -43,7 +43,7 @@ def indexes_in(record: Record) -> dict[str, bool] | None:
 class Collections:
     """The collections of one partition, or of a store without partitions."""
 
-    kv: "KV"
+    kv: KV
     trusts_all: bool = False
     """Whether the user has confirmed the entries and the catalogs in the file."""
     notes: list[str] = field(default_factory=list[str])
@@ -76,7 +76,7 @@ class Collections:
                 return
         self.forget(CATALOGS)
 
-    async def prepare(self, records: Sequence[Record], atomic: "Atomic") -> list[Record]:
+    async def prepare(self, records: Sequence[Record], atomic: Atomic) -> list[Record]:
         """Return the records with their entries, and add the checks of their catalogs.
 
         Raises:

@@ -57,7 +57,7 @@ _EXAMPLES: Final = {
 }
 
 
-async def indexed_fields(kv: "KV") -> FieldsOf:
+async def indexed_fields(kv: KV) -> FieldsOf:
     """Return a function for the thread that reads the file. It reads each catalog once."""
     loop, catalogs = asyncio.get_running_loop(), Catalogs(kv, may_write=False)
     known: dict[str, Indexed] = {}
@@ -78,7 +78,7 @@ async def indexed_fields(kv: "KV") -> FieldsOf:
     return fields_of
 
 
-async def _read(kv: "KV", catalogs: Catalogs, key: str) -> Indexed:
+async def _read(kv: KV, catalogs: Catalogs, key: str) -> Indexed:
     fields, deadline = await catalogs.fields(key), Deadline.of(kv, None)
     if not (fields and (catalog := await catalog_named(kv, key.partition(":")[0], deadline))):
         return _NONE

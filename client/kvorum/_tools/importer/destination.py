@@ -62,15 +62,15 @@ class Taken:
 class Destination:
     """The store into which records are imported."""
 
-    kv: "KV"
-    stores: "Sequence[KV]"
+    kv: KV
+    stores: Sequence[KV]
     """Its partitions, or only the store itself."""
     selected: Partition | None
     """The partition that --namespace names, as in `cache/3`."""
     allows_foreign: bool
 
     @classmethod
-    async def of(cls, kv: "KV", *, allows_foreign: bool) -> Self:
+    async def of(cls, kv: KV, *, allows_foreign: bool) -> Self:
         stores = await kv.partitions()
         name, number = split_reference(kv.namespace_name)
         if number is None:
@@ -273,7 +273,7 @@ def _common_prefix(names: Iterator[str]) -> str | None:
     return common
 
 
-async def _require_permissions(kv: "KV", records: Iterable[Record]) -> None:
+async def _require_permissions(kv: KV, records: Iterable[Record]) -> None:
     """Raise `PermissionDenied` unless the user may write all keys and indexes."""
 
     def names() -> Iterator[str]:
@@ -300,7 +300,7 @@ async def _require_permissions(kv: "KV", records: Iterable[Record]) -> None:
         await ask(some)
 
 
-async def _scan_values(kv: "KV", index: str, values: list[bytes]) -> AsyncIterator[Entry[None]]:
+async def _scan_values(kv: KV, index: str, values: list[bytes]) -> AsyncIterator[Entry[None]]:
     """Yield the entries that have one of the values in the index.
 
     With more than MAX_LOOKUPS values, yield all entries from the first value on.

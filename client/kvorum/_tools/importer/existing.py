@@ -51,7 +51,7 @@ def _encoded(entries: Iterable[IndexEntry]) -> set[tuple[str, bytes, bool]]:
 
 
 async def read_stored(
-    kv: "KV", records: Sequence[Record], timeout: float | None = None
+    kv: KV, records: Sequence[Record], timeout: float | None = None
 ) -> AsyncIterator[tuple[Record, Entry[bytes]]]:
     """Yield the records of a chunk whose keys exist, with the stored entries."""
     reads = kv.atomic()

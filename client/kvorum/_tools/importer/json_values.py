@@ -90,7 +90,7 @@ def read_items(
 
 
 def _members(
-    scanner: "_Scanner", lists: LongLists, *, may_split: bool
+    scanner: _Scanner, lists: LongLists, *, may_split: bool
 ) -> Generator[Item, None, bool]:
     """Yield the items in the list of an object, or the object itself. Returns whether it had a
     list."""

@@ -128,7 +128,7 @@ def _expiry(content: dict[str, Any], name: str) -> float:
             at = float(given)
         else:
             return fields.unix_time(given.strip())
-    except (TypeError, ValueError):  # also for a time without a time zone
+    except TypeError, ValueError:  # also for a time without a time zone
         at = 0.0
     # A duration in this field would be a time in 1970, and its record would be skipped.
     if not UNIX_TIME_SECONDS <= at <= time.time() + limits.MAX_TTL_MS / 1000:

@@ -132,7 +132,7 @@ def _deno_part(part: Any) -> str:
 def _instant(unix_seconds: float) -> datetime:
     try:
         return datetime.fromtimestamp(unix_seconds, UTC)
-    except (OSError, OverflowError, ValueError):
+    except OSError, OverflowError, ValueError:
         raise InvalidArgument(
             f"field 'expiration' must be seconds since 1970, not {unix_seconds}"
         ) from None

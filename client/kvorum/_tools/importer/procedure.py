@@ -54,7 +54,7 @@ class Import:
     _destination: Destination = field(init=False)
     _stores: list[Collections] = field(init=False)
 
-    async def run(self, kv: "KV") -> list[str]:
+    async def run(self, kv: KV) -> list[str]:
         """Return notes for the user."""
         self._destination = destination = await Destination.of(
             kv, allows_foreign=self.allows_foreign

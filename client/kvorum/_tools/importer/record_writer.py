@@ -128,7 +128,7 @@ class RecordWriter:
                     put.outcome = Outcome.WRITTEN
                 return
 
-    async def _keep(self, store: "KV", equal: list[tuple[Put, Entry[bytes]]]) -> None:
+    async def _keep(self, store: KV, equal: list[tuple[Put, Entry[bytes]]]) -> None:
         """Keep equal records at least as long as the file says. A conflict leaves no outcome."""
         seconds, later = self.retry_seconds, list[tuple[Entry[bytes], float]]()
         if ends := [(put, one, one.expires_at) for put, one in equal if one.expires_at]:

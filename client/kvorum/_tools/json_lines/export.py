@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 class Export:
     """The records with a prefix."""
 
-    kv: "KV"
+    kv: KV
     prefix: codecs.Key
     revision: int | None = None
     """None is the newest one."""
@@ -67,7 +67,7 @@ class Export:
         number = toolkit.partition_of(self.prefix, partitions)
         return range(number, number + 1)
 
-    async def _list(self, store: "KV") -> AsyncIterator[Page[bytes]]:
+    async def _list(self, store: KV) -> AsyncIterator[Page[bytes]]:
         """After a compaction, a torn export continues with the newest data behind the last key."""
         start = codecs.encode_bound(self.prefix)
         end, is_snapshot = prefix_end(start) or None, True
@@ -100,7 +100,7 @@ class Export:
             cursor, complete = page.cursor, page.complete
 
     async def _convert(
-        self, kv: "KV", entries: tuple[Entry[bytes], ...], at: datetime | None, began: float
+        self, kv: KV, entries: tuple[Entry[bytes], ...], at: datetime | None, began: float
     ) -> list[Record]:
         """A key with a lease gets the time that the lease has left. Leases have no history.
 

@@ -52,7 +52,7 @@ class Partition(NamedTuple):
         """Whether the hash of the key selects another partition."""
         return partition_of(codecs.encode_key(key), self.total) != self.number
 
-    def binds(self, record: "Record") -> bool:
+    def binds(self, record: Record) -> bool:
         """Whether a write to the whole namespace could not put the record into this partition."""
         return self.is_foreign(record.key) or local_unique_index(record) is not None
 
@@ -76,7 +76,7 @@ class Record:
         """Return the TTL for a write at this Unix time."""
         return self.ttl if self.expires_at is None else max(self.expires_at - now, MIN_TTL_SECONDS)
 
-    def until(self, expires_at: float) -> "Record | None":
+    def until(self, expires_at: float) -> Record | None:
         """Return the record with this Unix time as its expiry, or None if the time has passed."""
         ttl = expires_at - time.time()
         return replace(self, ttl=ttl, expires_at=expires_at) if ttl > 0 else None
@@ -194,7 +194,7 @@ def _parse_value(key: str, content: dict[str, Any]) -> bytes:
 def _parse_expiry(expires_at: Any) -> float:
     try:
         return fields.unix_time(expires_at)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise InvalidArgument(
             "field 'expires_at' must be a time with a time zone such as 2030-01-31T12:00:00+00:00,"
             f" not {expires_at!r}"

@@ -84,7 +84,7 @@ class ClusterFile:
         path = directory / FILE_NAME
         try:
             return cls._parse(json.loads(path.read_text("utf-8")))
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             raise NoClusterHere(
                 f"there is no local cluster in {directory}; start one with `kvorum cluster up`"
             ) from None

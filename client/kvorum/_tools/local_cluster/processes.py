@@ -155,7 +155,7 @@ def port_holder(port: int) -> str | None:
             local, pid = connection.laddr, connection.pid
             if local and local.port == port and pid is not None:
                 return f"{psutil.Process(pid).name()} (pid {pid})"
-    except (psutil.Error, OSError):
+    except psutil.Error, OSError:
         return None
     return None
 

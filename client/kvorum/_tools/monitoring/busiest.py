@@ -45,7 +45,7 @@ class Busiest:
 
 
 async def find_busiest(
-    admin: "ClusterAdmin", survey: "Survey", seconds: float, *, rows: int, full_keys: bool
+    admin: ClusterAdmin, survey: Survey, seconds: float, *, rows: int, full_keys: bool
 ) -> Busiest:
     """Let the nodes that have answered the survey sample their calls. Never raises their errors."""
     busiest = Busiest()
@@ -82,7 +82,7 @@ def _without_base64(path: str) -> str:
     return path.removesuffix(token[6:]) + "..." if is_base64 else path
 
 
-def _add_up(samples: "Iterable[SampleCallsResponse]", table: str, *, is_full: bool) -> list[Row]:
+def _add_up(samples: Iterable[SampleCallsResponse], table: str, *, is_full: bool) -> list[Row]:
     parts = defaultdict(list)
     for sample in samples:
         for one in getattr(sample, table):

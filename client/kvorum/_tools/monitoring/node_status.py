@@ -10,7 +10,7 @@ COUNTERS: Final = ("term", "last_index", "commit_index", "applied_index", "revis
 """Fields of GetStatusResponse."""
 
 
-def role(status: "cluster_pb2.GetStatusResponse | None") -> str | None:
+def role(status: cluster_pb2.GetStatusResponse | None) -> str | None:
     """Return `leader`, `follower`, `pre-candidate` and so on, or None without a status."""
     if status is None:
         return None
@@ -21,7 +21,7 @@ def role(status: "cluster_pb2.GetStatusResponse | None") -> str | None:
     return cluster_pb2.Role.Name(status.role).lower().replace("_", "-")
 
 
-def kind(member: "cluster_pb2.Member") -> str:
+def kind(member: cluster_pb2.Member) -> str:
     """Return `voter`, `learner`, or `leaving` for a voter whose removal is not complete."""
     from kvorumpb.v1 import cluster_pb2  # noqa: PLC0415 - loaded already if there is a member
 
@@ -29,17 +29,17 @@ def kind(member: "cluster_pb2.Member") -> str:
     return "leaving" if name == "outgoing" else name
 
 
-def lag(member: "cluster_pb2.Member", leader: "cluster_pb2.GetStatusResponse") -> int:
+def lag(member: cluster_pb2.Member, leader: cluster_pb2.GetStatusResponse) -> int:
     """Return how many entries of the leader's log are not yet confirmed by the member."""
     return max(0, leader.last_index - member.match_index)
 
 
-def counters(status: "cluster_pb2.GetStatusResponse | None") -> dict[str, int | None]:
+def counters(status: cluster_pb2.GetStatusResponse | None) -> dict[str, int | None]:
     """Return the term, log positions and revision, with their names in the protocol."""
     return {name: None if status is None else getattr(status, name) for name in COUNTERS}
 
 
-def alarms(statuses: "Iterable[cluster_pb2.GetStatusResponse | None]") -> list[str]:
+def alarms(statuses: Iterable[cluster_pb2.GetStatusResponse | None]) -> list[str]:
     """Return all alarms without duplicates. The leader also reports the alarms of other nodes."""
     found = {
         (alarm.node, alarm.kind): alarm.message
@@ -50,7 +50,7 @@ def alarms(statuses: "Iterable[cluster_pb2.GetStatusResponse | None]") -> list[s
     return [found[key] for key in sorted(found)]
 
 
-def problems(statuses: "Iterable[cluster_pb2.GetStatusResponse | None]") -> list[dict[str, str]]:
+def problems(statuses: Iterable[cluster_pb2.GetStatusResponse | None]) -> list[dict[str, str]]:
     """Return the `node`, `kind` and `message` of the problems that the nodes have found."""
     found = {
         (one.node, one.kind, one.message)
@@ -61,7 +61,7 @@ def problems(statuses: "Iterable[cluster_pb2.GetStatusResponse | None]") -> list
     return [{"node": node, "kind": kind, "message": text} for node, kind, text in sorted(found)]
 
 
-def loads(statuses: "Collection[cluster_pb2.GetStatusResponse]") -> dict[str, float]:
+def loads(statuses: Collection[cluster_pb2.GetStatusResponse]) -> dict[str, float]:
     """Return the load of each node, from 0 to 1.
 
     An overloaded node may not answer in time. Its load is then taken from the status of a peer.
@@ -75,7 +75,7 @@ def loads(statuses: "Collection[cluster_pb2.GetStatusResponse]") -> dict[str, fl
 
 
 def security_warnings(
-    statuses: "Iterable[cluster_pb2.GetStatusResponse | None]",
+    statuses: Iterable[cluster_pb2.GetStatusResponse | None],
 ) -> list[str]:
     """Return warnings about insecure settings and expiring certificates."""
     return sorted(
@@ -83,7 +83,7 @@ def security_warnings(
     )
 
 
-def feature_level(status: "cluster_pb2.GetStatusResponse | None") -> dict[str, Any]:
+def feature_level(status: cluster_pb2.GetStatusResponse | None) -> dict[str, Any]:
     """Return the feature level, with the names in the protocol."""
     return {
         "feature_level": status and status.feature_level,
@@ -92,12 +92,12 @@ def feature_level(status: "cluster_pb2.GetStatusResponse | None") -> dict[str, A
     }
 
 
-def stalled(status: "cluster_pb2.GetStatusResponse") -> list[str]:
+def stalled(status: cluster_pb2.GetStatusResponse) -> list[str]:
     """Return the members that answer, but do not store entries. Only the leader reports them."""
     return [member.name for member in status.members if member.stalled]
 
 
-def space(status: "cluster_pb2.GetStatusResponse | None") -> dict[str, Any]:
+def space(status: cluster_pb2.GetStatusResponse | None) -> dict[str, Any]:
     """Return history, disk usage and alarms, with their names in the protocol."""
     names = (
         *("oldest_revision", "log_time_ms", "store_bytes", "quota_bytes", "min_free_bytes"),
@@ -112,6 +112,6 @@ def space(status: "cluster_pb2.GetStatusResponse | None") -> dict[str, Any]:
     }
 
 
-def free_bytes(status: "cluster_pb2.GetStatusResponse") -> int | None:
+def free_bytes(status: cluster_pb2.GetStatusResponse) -> int | None:
     """Return the free space on the disk, or None if the node has not measured it yet."""
     return status.free_bytes if status.HasField("free_bytes") else None

@@ -37,15 +37,15 @@ class NodeLoad:
 class ClusterState:
     """The nodes and the namespaces of a cluster at one time."""
 
-    survey: "Survey"
+    survey: Survey
     group: str = ""
     """The group that the roles and log positions of the survey describe; empty for `default`."""
-    overview: "Overview | None" = None
+    overview: Overview | None = None
     """None if the cluster has only `default`, or if there is a `problem`."""
     problem: KvorumError | None = None
 
 
-async def look(admin: "ClusterAdmin", namespace: str, *, timeout: float) -> ClusterState:
+async def look(admin: ClusterAdmin, namespace: str, *, timeout: float) -> ClusterState:
     """Ask the nodes. For a partitioned namespace, the survey describes its first partition.
 
     Raises NamespaceNotFound. All other errors are part of the result.
@@ -65,7 +65,7 @@ async def look(admin: "ClusterAdmin", namespace: str, *, timeout: float) -> Clus
     return ClusterState(survey, group, found if has_others else None)
 
 
-async def overview(admin: "ClusterAdmin", survey: "Survey") -> "Overview | None":
+async def overview(admin: ClusterAdmin, survey: Survey) -> Overview | None:
     """Ask the best node of a survey. None if there is none."""
     for address, outcome in survey.outcomes.items():
         if isinstance(outcome, KvorumError):
@@ -77,21 +77,21 @@ async def overview(admin: "ClusterAdmin", survey: "Survey") -> "Overview | None"
     return None
 
 
-def group_of(key: bytes, namespace: "NamespaceInfo") -> "GroupInfo":
+def group_of(key: bytes, namespace: NamespaceInfo) -> GroupInfo:
     return namespace.groups[partition_of(key, len(namespace.groups))]
 
 
-def is_embedded(overview: "Overview") -> bool:
+def is_embedded(overview: Overview) -> bool:
     """The only node of an embedded store has no address."""
     return [node.address for node in overview.nodes] == [""]
 
 
-def replicas_of(namespace: "NamespaceInfo", overview: "Overview") -> int:
+def replicas_of(namespace: NamespaceInfo, overview: Overview) -> int:
     """Return how many replicas a namespace should have, or 0 for all nodes of a cluster."""
     return 1 if is_embedded(overview) else namespace.replicas
 
 
-def health_of(group: "GroupInfo", namespace: "NamespaceInfo", overview: "Overview") -> Health:
+def health_of(group: GroupInfo, namespace: NamespaceInfo, overview: Overview) -> Health:
     """Only administrators get the nodes. For other users, all nodes count as up."""
     up = {node.name for node in overview.nodes if node.up}
     holders = {one.node for one in group.replicas if one.state != "joining"}
@@ -106,16 +106,16 @@ def health_of(group: "GroupInfo", namespace: "NamespaceInfo", overview: "Overvie
     return Health.MOVING if is_moving else Health.HEALTHY
 
 
-def worst_health(namespace: "NamespaceInfo", overview: "Overview") -> Health:
+def worst_health(namespace: NamespaceInfo, overview: Overview) -> Health:
     return max(health_of(group, namespace, overview) for group in namespace.groups)
 
 
-def size_of(namespace: "NamespaceInfo") -> int | None:
+def size_of(namespace: NamespaceInfo) -> int | None:
     """Only leaders report sizes, so the size is unknown while a group has none."""
     return namespace.size_bytes if all(group.leader for group in namespace.groups) else None
 
 
-def groups_by_health(overview: "Overview") -> dict[Health, list[str]]:
+def groups_by_health(overview: Overview) -> dict[Health, list[str]]:
     """Return the names of the groups that are not healthy, the worst ones first."""
     found: defaultdict[Health, list[str]] = defaultdict(list)
     for namespace in overview.namespaces:
@@ -124,7 +124,7 @@ def groups_by_health(overview: "Overview") -> dict[Health, list[str]]:
     return {health: found[health] for health in reversed(Health) if health and health in found}
 
 
-def loads(overview: "Overview") -> dict[str, NodeLoad]:
+def loads(overview: Overview) -> dict[str, NodeLoad]:
     """Return the load of each node by its name, including `default`."""
     found: defaultdict[str, NodeLoad] = defaultdict(NodeLoad)
     for namespace in overview.namespaces:

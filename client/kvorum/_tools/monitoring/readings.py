@@ -26,8 +26,8 @@ LATENCIES: Final = ("read", "write", "sync", "apply")
 class HistogramPair:
     """Two histograms of the same process."""
 
-    now: "cluster_pb2.Latencies"
-    before: "cluster_pb2.Latencies"
+    now: cluster_pb2.Latencies
+    before: cluster_pb2.Latencies
 
     def quantile_ms(self, share: float) -> float | None:
         """Return a quantile of the latencies between the two readings, in milliseconds.
@@ -55,12 +55,12 @@ class Node:
     name: str
     """Empty if the name is unknown."""
     address: str
-    status: "Status | None"
+    status: Status | None
     problem: str | None
     """Why there is no status."""
     behind: int | None
     """The number of log entries by which the node lags behind the leader. None without a leader."""
-    previous: "Status | None"
+    previous: Status | None
     """The status in the previous reading, if it is from the same process."""
     is_denied: bool = False
     """True if the node has answered that the user lacks a permission."""
@@ -122,11 +122,11 @@ class Reading:
     term: int | None
 
     @property
-    def answers(self) -> "list[Status]":
+    def answers(self) -> list[Status]:
         return [node.status for node in self.nodes if node.status is not None]
 
 
-def read(survey: "Survey", before: Reading | None) -> Reading:
+def read(survey: Survey, before: Reading | None) -> Reading:
     """Convert the answers of all nodes to a reading. `before` is the previous reading."""
     leading, best = survey.led_view, survey.best
     names = {node.address: node.name for node in before.nodes} if before else {}
@@ -151,10 +151,10 @@ def read(survey: "Survey", before: Reading | None) -> Reading:
 
 def _node(
     address: str,
-    outcome: "Status | KvorumError",
+    outcome: Status | KvorumError,
     names: Mapping[str, str],
     behind: Mapping[str, int],
-    previous: "Mapping[str, Status]",
+    previous: Mapping[str, Status],
 ) -> Node:
     if isinstance(outcome, KvorumError):
         name, is_denied = names.get(address, ""), isinstance(outcome, PermissionDenied)
@@ -163,7 +163,7 @@ def _node(
     return Node(name, address, outcome, None, behind.get(name), _previous_status(outcome, previous))
 
 
-def _previous_status(status: "Status", previous: "Mapping[str, Status]") -> "Status | None":
+def _previous_status(status: Status, previous: Mapping[str, Status]) -> Status | None:
     """Return the previous status if it is from the same process and older."""
     before = previous.get(status.name)
     if before is None or before.cluster_id != status.cluster_id:

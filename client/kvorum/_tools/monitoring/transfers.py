@@ -38,7 +38,7 @@ class Obstacle:
         return f"{self.member} cannot catch up in {self.groups[0]}{more}"
 
 
-def collect(statuses: "Iterable[GetStatusResponse | None]") -> "list[TransferStatus]":
+def collect(statuses: Iterable[GetStatusResponse | None]) -> list[TransferStatus]:
     """Return the transfers of all nodes. Those that advance come last."""
     found = {
         (one.namespace, one.member): one
@@ -49,7 +49,7 @@ def collect(statuses: "Iterable[GetStatusResponse | None]") -> "list[TransferSta
     return sorted(found.values(), key=lambda one: (one.advancing, one.namespace, one.member))
 
 
-def obstacles(transfers: "Iterable[TransferStatus]") -> list[Obstacle]:
+def obstacles(transfers: Iterable[TransferStatus]) -> list[Obstacle]:
     """Return one obstacle for each member and cause, because a full disk affects all groups."""
     found: dict[tuple[str, str], Obstacle] = {}
     for one in transfers:
@@ -59,13 +59,13 @@ def obstacles(transfers: "Iterable[TransferStatus]") -> list[Obstacle]:
     return list(found.values())
 
 
-def unexplained_stalls(statuses: "Collection[GetStatusResponse | None]") -> list[str]:
+def unexplained_stalls(statuses: Collection[GetStatusResponse | None]) -> list[str]:
     """Return the stalled members for which no leader names an obstacle."""
     stalled = {name for status in statuses if status for name in node_status.stalled(status)}
     return sorted(stalled - {one.member for one in obstacles(collect(statuses))})
 
 
-def describe(transfer: "TransferStatus") -> dict[str, Any]:
+def describe(transfer: TransferStatus) -> dict[str, Any]:
     """Return the transfer for JSON. Unknown values are None."""
     obstacle = {"cause": transfer.cause, "reason": transfer.reason, "remedy": transfer.remedy}
     return {
@@ -80,11 +80,11 @@ def describe(transfer: "TransferStatus") -> dict[str, Any]:
     }
 
 
-def phase_text(transfer: "TransferStatus") -> str:
+def phase_text(transfer: TransferStatus) -> str:
     return _PHASES.get(transfer.phase, transfer.phase)
 
 
-def amount_text(transfer: "TransferStatus") -> str:
+def amount_text(transfer: TransferStatus) -> str:
     """Such as `1.2 GiB of 10 GiB`. Empty in a phase without bytes."""
     done = format_size(transfer.done_bytes)
     if transfer.total_bytes:
@@ -92,11 +92,11 @@ def amount_text(transfer: "TransferStatus") -> str:
     return done if transfer.done_bytes else ""
 
 
-def remaining_text(transfer: "TransferStatus") -> str:
+def remaining_text(transfer: TransferStatus) -> str:
     """Such as `4m10s`. Empty if the time is unknown."""
     seconds = _remaining_seconds(transfer)
     return "" if seconds is None else format_duration(seconds)
 
 
-def _remaining_seconds(transfer: "TransferStatus") -> int | None:
+def _remaining_seconds(transfer: TransferStatus) -> int | None:
     return math.ceil(transfer.remaining_seconds) if transfer.HasField("remaining_seconds") else None

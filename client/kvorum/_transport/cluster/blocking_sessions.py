@@ -194,12 +194,12 @@ class BlockingSessions:
                     self._on_overdue(way, session, waited)
         self._timer = self._loop.call_later(delay, self._supervise) if self._sessions else None
 
-    def _patience_seconds(self, way: Session, session: "_Session") -> float:
+    def _patience_seconds(self, way: Session, session: _Session) -> float:
         if way is self._followers.session:
             return self._connections.patience.seconds(session.deadline - session.began_at)
         return PATIENCE_SECONDS
 
-    def _on_overdue(self, way: Session, session: "_Session", waited: float) -> None:
+    def _on_overdue(self, way: Session, session: _Session, waited: float) -> None:
         # Only the first answer to a write has all its results. The write therefore stays as long
         # as its node is the leader, and the event loop looks for another one in the meantime.
         session.is_late = True

@@ -50,7 +50,7 @@ class Retries:
 
     def __init__(
         self,
-        ids: "count[int]",
+        ids: count[int],
         route: Callable[[PendingCall], None],
         last_failure: Callable[[], Exception | None],
     ) -> None:

@@ -61,7 +61,7 @@ _SLEEP_SECONDS: Final = 0.00001
 class GroupBackend(Backend):
     """Passes calls to one group of an embedded node in batches."""
 
-    def __init__(self, node: "EmbeddedGroup | ThreadedGroup") -> None:
+    def __init__(self, node: EmbeddedGroup | ThreadedGroup) -> None:
         loop = asyncio.get_running_loop()
         self._loop = loop
         self._node = node
@@ -267,7 +267,7 @@ class GroupBackend(Backend):
 class EmbeddedBackend(GroupBackend, RootBackend):
     """The backend of `default`, which owns the node."""
 
-    def __init__(self, node: "EmbeddedNode | ThreadedNode") -> None:
+    def __init__(self, node: EmbeddedNode | ThreadedNode) -> None:
         super().__init__(node)
         self._whole = node
         self._groups: dict[int, GroupBackend] = {}

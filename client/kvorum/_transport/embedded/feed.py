@@ -38,7 +38,7 @@ class EmbeddedFeed(Feed):
         self,
         stream: WatchStream,
         begin: BeginWatch,
-        forget: "Callable[[EmbeddedFeed], None]",
+        forget: Callable[[EmbeddedFeed], None],
         loop: asyncio.AbstractEventLoop,
         newest_revision: Callable[[], int],
     ) -> None:

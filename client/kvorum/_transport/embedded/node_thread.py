@@ -43,8 +43,8 @@ _owned: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, Path]] = WeakKeyDicti
 
 async def own_in_thread(
     directory: Path,
-    attempt: "Coroutine[Any, Any, EmbeddedNode | T]",
-) -> "EmbeddedNode | ThreadedNode | T":
+    attempt: Coroutine[Any, Any, EmbeddedNode | T],
+) -> EmbeddedNode | ThreadedNode | T:
     """Run an attempt to become the owner, in a new thread if this is a loop of the program."""
     if forks.has_own_thread(loop := asyncio.get_running_loop()):
         if isinstance(joined := await attempt, EmbeddedNode):
@@ -157,7 +157,7 @@ class _ThreadedStream:
 
         self._thread.post(close())
 
-    def _submit(self, work: Callable[[WatchStream], Awaitable[T]]) -> "asyncio.Future[T]":
+    def _submit(self, work: Callable[[WatchStream], Awaitable[T]]) -> asyncio.Future[T]:
         async def run() -> T:
             return await work(self._opened())
 

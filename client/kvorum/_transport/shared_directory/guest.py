@@ -56,7 +56,7 @@ logger = logging.getLogger("kvorum.client")
 class Ownership:
     """What the groups of a guest know about the owner of the directory."""
 
-    guest: "Guest"
+    guest: Guest
     embedded: EmbeddedBackend | None = None
     """The store, once this process has become the owner."""
     copies: Copies | None = None
@@ -263,7 +263,7 @@ class GuestBackend(ClusterBackend):
                 await group._watches.end(error)  # noqa: SLF001 - of this class
 
     @property
-    def _groups(self) -> list["GuestBackend"]:
+    def _groups(self) -> list[GuestBackend]:
         return [self, *cast("Iterable[GuestBackend]", self._connections.groups.values())]
 
     @property

@@ -126,7 +126,7 @@ class Cache(Generic[T]):
 
     @overload
     def __init__(
-        self: "Cache[str]",
+        self: Cache[str],
         kv: KV,
         name: str,
         *,
@@ -142,7 +142,7 @@ class Cache(Generic[T]):
 
     @overload
     def __init__(
-        self: "Cache[bytes]",
+        self: Cache[bytes],
         kv: KV,
         name: str,
         *,
@@ -158,7 +158,7 @@ class Cache(Generic[T]):
 
     @overload
     def __init__(
-        self: "Cache[T]",
+        self: Cache[T],
         kv: KV,
         name: str,
         *,
@@ -174,7 +174,7 @@ class Cache(Generic[T]):
 
     @overload
     def __init__(
-        self: "Cache[Any]",
+        self: Cache[Any],
         kv: KV,
         name: str,
         *,

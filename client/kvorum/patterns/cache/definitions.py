@@ -14,6 +14,7 @@ and a factory creates any number of functions with it. Rules of this file:
 
 import inspect
 import sys
+from annotationlib import Format
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from hashlib import sha256
@@ -21,12 +22,9 @@ from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final
 
-_OPTIONS: Final[Any] = {"annotation_format": 3} if sys.version_info >= (3, 14) else {}
-"""3 is `annotationlib.Format.FORWARDREF`. An annotation can name a class that is defined later."""
-
 _UNBOUND: Final = object()
 
-_latest: Final[dict[str, "Definition"]] = {}
+_latest: Final[dict[str, Definition]] = {}
 """The last function that has taken each name. It stays, because its entries outlive it."""
 
 
@@ -104,8 +102,9 @@ class Definition:
 
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
     try:
-        return inspect.signature(function, **_OPTIONS)
-    except (TypeError, ValueError):  # a built-in function
+        # An annotation can name a class that is defined later.
+        return inspect.signature(function, annotation_format=Format.FORWARDREF)
+    except TypeError, ValueError:  # a built-in function
         return inspect.signature(lambda *_, **__: None)
 
 

@@ -85,7 +85,7 @@ class Generation(NamedTuple):
     written_at: datetime | None = None
 
     @classmethod
-    def of(cls, record: Entry[Any] | None) -> "Generation":
+    def of(cls, record: Entry[Any] | None) -> Generation:
         return cls() if record is None else cls(record.revision, record.updated_at)
 
 
@@ -187,7 +187,7 @@ def decode_metadata(encoded: bytes, cache: str) -> Metadata | None:
             has_foreign_tags=len(caches) > 1,
             format=int(fields.get("v", 1)),
         )
-    except (ValueError, TypeError, AttributeError, OverflowError, RecursionError):
+    except ValueError, TypeError, AttributeError, OverflowError, RecursionError:
         return None
 
 

@@ -35,7 +35,14 @@ def apply_unset(value: object, note: dict[str, Any]) -> None:
     if len(models) == len(note["models"]) and _fields(models) == note["fields"]:
         given = map(attrgetter("__pydantic_fields_set__"), models)
         # A loop in Python would take as long as the validation.
-        list(map(set.difference_update, given, map(note["unset"].__getitem__, note["models"])))
+        list(
+            map(
+                set.difference_update,
+                given,
+                map(note["unset"].__getitem__, note["models"]),
+                strict=False,
+            )
+        )
 
 
 def _fields(models: list[Any]) -> list[list[str]]:

@@ -169,10 +169,10 @@ class Catalog:
                 if version.building and self.may_write:
                     name = await self._obstructing(rules, value, computed, kept, deadline)
                     await self._give_up(version, name, deadline)
-            except (IndexIncomplete, IndexRequired, InvalidArgument):
+            except IndexIncomplete, IndexRequired, InvalidArgument:
                 if must_read:
                     raise
-            except (Conflict, _Changed):
+            except Conflict, _Changed:
                 pass
             else:
                 return version, computed

@@ -89,7 +89,7 @@ class Collection(Generic[T]):
 
     @overload
     def __init__(
-        self: "Collection[str]",
+        self: Collection[str],
         kv: KV,
         name: str,
         *,
@@ -99,7 +99,7 @@ class Collection(Generic[T]):
 
     @overload
     def __init__(
-        self: "Collection[T]",
+        self: Collection[T],
         kv: KV,
         name: str,
         *,
@@ -109,7 +109,7 @@ class Collection(Generic[T]):
 
     @overload
     def __init__(
-        self: "Collection[Any]",
+        self: Collection[Any],
         kv: KV,
         name: str,
         *,

@@ -55,7 +55,7 @@ def _for_model(own: Definition, shape: Shape, name: str) -> Declaration:
     # If no later field can be None, version 0.12.0 computes the right entries too.
     not_null = own.has_nulls and not any(one.is_optional for one in fields[1:])
     own = replace(own, types=types, has_nulls=own.has_nulls and not not_null, not_null=not_null)
-    if any(map(_needs_model, fields, types)):
+    if any(map(_needs_model, fields, types, strict=False)):
         return Declaration(replace(own, codec=name), fields, may_differ=True)
     sources = tuple(
         source.required() if field.has_validator and not _has_default(field) else source

@@ -138,7 +138,7 @@ class Definition:
                 "time" if one.get("time") or one.get("hidden_time") else kind
                 for one, kind, _ in zip(sources, types, fields or (), strict=True)
             ]
-            sources = tuple(map(Source.parse, sources, types))
+            sources = tuple(map(Source.parse, sources, types, strict=False))
         has_json = body.get("json") or body.get("misread_model")
         return cls(
             unique=bool(stored.get("unique")),
@@ -262,7 +262,7 @@ class Definition:
             if unchecked and at in unchecked:
                 return convert_own(part, kind, self.ignore_case, unchecked[at])
             return convert(part, kind, self.ignore_case)
-        except (ArithmeticError, ValueError):
+        except ArithmeticError, ValueError:
             hint = "; a time looks like 2030-01-07T09:00:00Z" if "time" in self.types else ""
             raise InvalidArgument(
                 f"the index {name!r} is {self}, and does not accept this {kinds_of(part)}{hint}"

@@ -163,7 +163,7 @@ async def _read(
     while True:
         try:
             known, selection, gaps = plan_for(catalog.version or Version())
-        except (IndexIncomplete, InvalidArgument):  # Only a fresh version may refuse a search.
+        except IndexIncomplete, InvalidArgument:  # Only a fresh version may refuse a search.
             known, selection, gaps = plan_for(await catalog.read(deadline))
         witnesses = gaps.witnesses if gaps else []
         try:

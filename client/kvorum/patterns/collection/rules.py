@@ -44,7 +44,7 @@ class Value:
     def document(self) -> Any:
         return self.decoded if self.codec is JSON else decode_value(self.data, JSON, self.key)
 
-    def as_encoded(self) -> "Value":
+    def as_encoded(self) -> Value:
         """Return the value that `data` has, even if the program has changed its object since."""
         with suppress(InvalidArgument):
             if encode_value(self.given, self.codec, self.key) == self.data:
@@ -85,12 +85,12 @@ class Rule:
         self._sources = stored.json or tuple(map(Source, stored.fields or ()))
         self._has_unknown_name = not all(field.exists for field in self.model)
 
-    def under(self, stored: Definition) -> "Rule":
+    def under(self, stored: Definition) -> Rule:
         """The rule of the same program for another definition."""
         return Rule(self.schema, self.name, stored, self.declared)
 
     @cached_property
-    def follower(self) -> "Rule":
+    def follower(self) -> Rule:
         """The rule of a program that lacks the index."""
         return Rule(self.schema, self.name, self.stored, None)
 

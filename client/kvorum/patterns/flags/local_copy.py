@@ -58,7 +58,7 @@ _shared: Final = WeakValueDictionary[Hashable, "LocalCopy"]()
 _mutex: Final = Mutex()
 
 
-def shared_copy(records: Records) -> "LocalCopy":
+def shared_copy(records: Records) -> LocalCopy:
     """Return the copy for all objects with these records. This does not load it."""
     key = store_identity(records.kv), records.prefix
     with _mutex.held():

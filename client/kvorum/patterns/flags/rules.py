@@ -188,12 +188,12 @@ class Flag(_AttributeRule):
         _check_type(self.name, "enabled", self.enabled, bool)
         _check_type(self.name, "description", self.description, str)
 
-    def replace(self, **changes: Any) -> "Flag":
+    def replace(self, **changes: Any) -> Flag:
         """Return a copy with other fields, which are given as for `FeatureFlags.set`."""
         kept = {one.name: getattr(self, one.name) for one in fields(self) if one.compare}
         return replace(make(**kept | changes), revision=self.revision)
 
-    def evaluate(self, context: Context | Mapping[str, Any] | None = None) -> "Decision":
+    def evaluate(self, context: Context | Mapping[str, Any] | None = None) -> Decision:
         """Decide the value for a context. Raise `InvalidArgument` if the context is invalid."""
         decision = decide(self, read_context(context))
         return replace(decision, value=deepcopy(decision.value))

@@ -409,7 +409,7 @@ class NearCache:
                 ]
         return bool(self._parts)
 
-    def _part(self, name: str) -> "NearCache":
+    def _part(self, name: str) -> NearCache:
         return self._parts[partition_of(name, len(self._parts))]
 
     def _updater_here(self) -> Updater | None:

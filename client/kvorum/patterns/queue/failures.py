@@ -63,7 +63,7 @@ class Failure:
     """The namespace or partition whose quota was the reason."""
 
     @classmethod
-    def of(cls, error: BaseException) -> "Failure":
+    def of(cls, error: BaseException) -> Failure:
         if isinstance(error, AttemptFailed):
             return error.failure
         if isinstance(error, RetryLater):

@@ -132,17 +132,17 @@ class JobPlace:
         return self.area == "later" and self.time[:1] in _TRUE_MILLENNIA
 
     @property
-    def parked(self) -> "JobPlace":
+    def parked(self) -> JobPlace:
         """Where a delayed job also waits for space in the store."""
         return replace(self, time=_PARKED_MILLENNIA.get(self.time[0], self.time[0]) + self.time[1:])
 
     @property
-    def running(self) -> "JobPlace":
+    def running(self) -> JobPlace:
         """Where a worker moves the job when it takes it."""
         return JobPlace("running", self.urgency, self.time, self.attempts + 1, self.job)
 
     @property
-    def ready(self) -> "JobPlace":
+    def ready(self) -> JobPlace:
         """Where a delayed job is moved to when it is due."""
         return replace(self, area="ready")
 

@@ -96,18 +96,16 @@ class Queue(Generic[T]):
     """
 
     @overload
-    def __init__(self: "Queue[str]", kv: KV, name: Id, *, type: Literal["text"]) -> None: ...
+    def __init__(self: Queue[str], kv: KV, name: Id, *, type: Literal["text"]) -> None: ...
 
     @overload
-    def __init__(self: "Queue[bytes]", kv: KV, name: Id, *, type: Literal["bytes"]) -> None: ...
+    def __init__(self: Queue[bytes], kv: KV, name: Id, *, type: Literal["bytes"]) -> None: ...
 
     @overload
-    def __init__(self: "Queue[T]", kv: KV, name: Id, *, type: Typed[T]) -> None: ...
+    def __init__(self: Queue[T], kv: KV, name: Id, *, type: Typed[T]) -> None: ...
 
     @overload
-    def __init__(
-        self: "Queue[Any]", kv: KV, name: Id, *, type: ValueType | None = None
-    ) -> None: ...
+    def __init__(self: Queue[Any], kv: KV, name: Id, *, type: ValueType | None = None) -> None: ...
 
     def __init__(self, kv: KV, name: Id, *, type: ValueType | None = None) -> None:
         name = check_id("name", name)
@@ -275,7 +273,7 @@ class Queue(Generic[T]):
         self,
         handler: Handler[T],
         *,
-        also: "Sequence[Queue[T]]" = (),
+        also: Sequence[Queue[T]] = (),
         concurrency: int = 1,
         processes: bool = False,
         initializer: Callable[[], object] | None = None,

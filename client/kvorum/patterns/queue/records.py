@@ -207,7 +207,7 @@ def is_id(text: str) -> bool:
 def distinct(now: datetime) -> datetime:
     """Return a time that is later than the last result, unless the clock was set back.
 
-    The time orders the jobs. On Windows before Python 3.13, the clock advances only every 16 ms.
+    The time orders the jobs. A coarse clock can give two of them the same time.
     """
     global _last_time  # noqa: PLW0603 - the clock belongs to the process
     if now <= _last_time < now + _CLOCK_STEP:

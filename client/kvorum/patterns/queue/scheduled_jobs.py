@@ -103,7 +103,7 @@ class ScheduledJobs:
             if found.place is not None and found.replacement is not None:
                 new = JobRecord.read(found.replacement)
                 await self._change(found, new.value, new.schedule, found.replacement.updated_at)
-        except (Conflict, InvalidArgument):  # This machine may lack the time zone.
+        except Conflict, InvalidArgument:  # This machine may lack the time zone.
             return
         except (*DAMAGE, UniqueViolation) as cause:
             [wrong], error = page.entries, damaged(key, f"it cannot be applied: {cause}")

@@ -142,7 +142,7 @@ def _zone(name: str) -> tzinfo:
         return UTC
     try:
         return ZoneInfo(name)
-    except (ZoneInfoNotFoundError, ValueError, OSError):  # The name is used as a path.
+    except ZoneInfoNotFoundError, ValueError, OSError:  # The name is used as a path.
         raise _unknown_zone(name) from None
 
 

@@ -282,7 +282,7 @@ class Search:
                 if not self._free:
                     self._stop_watching()
                 return
-            except (Compacted, DecodeError):  # The worker was slow, or has to bury a place.
+            except Compacted, DecodeError:  # The worker was slow, or has to bury a place.
                 self._stop_watching()
                 return
             except KvorumError:

@@ -68,7 +68,7 @@ def session_in(
     try:
         fields = ReadOnlyDict(**JSON.decode(data.value))
         checked = life
-        facts = {"user": None, "ends": None, **JSON.decode(life.value)}
+        facts: dict[str, Any] = {"user": None, "ends": None, **JSON.decode(life.value)}
         if end is None and facts["ends"]:
             return None
         to_milliseconds("idle_ms", to_seconds(facts["idle_ms"]))
@@ -88,7 +88,7 @@ def session_in(
             created_at=created_at,
             expires_at=_earlier(life.expires_at, ends_at),
         )
-    except (ValueError, LookupError, TypeError, OverflowError, RecursionError):
+    except ValueError, LookupError, TypeError, OverflowError, RecursionError:
         log_invalid(checked.key)
         return None
     return Found(

@@ -553,7 +553,7 @@ class SessionStore:
         key = self._data(token.id)
         try:
             expected = encode_data(dict(known.data))
-        except (InvalidArgument, LimitExceeded):  # The caller has changed the object.
+        except InvalidArgument, LimitExceeded:  # The caller has changed the object.
             return None
         atomic = self._kv.atomic().use_headroom() if only_removes else self._kv.atomic()
         result = await (

@@ -43,12 +43,12 @@ class Token(NamedTuple):
         return sha256(self.text.encode()).hexdigest()
 
     @classmethod
-    def new(cls, id: bytes) -> "Token":
+    def new(cls, id: bytes) -> Token:
         body = id + secrets.token_bytes(_SECRET_BYTES)
         return cls(urlsafe_b64encode(body + _checksum(body)).decode())
 
     @classmethod
-    def parse(cls, text: object) -> "Token":
+    def parse(cls, text: object) -> Token:
         """Raise `InvalidToken` if the text is not a token, or if a part of it was changed."""
         if isinstance(text, str) and _TOKEN.fullmatch(token := text.removeprefix(UNTIL_CLOSED)):
             written = urlsafe_b64decode(token)

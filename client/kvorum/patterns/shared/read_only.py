@@ -27,7 +27,7 @@ class ReadOnlyDict(dict[str, Any]):
         return _read_only(super().__getitem__(name))
 
     def get(self, name: str, default: Any = None, /) -> Any:
-        return self[name] if name in self else default  # noqa: SIM401 - this is `get`
+        return self[name] if name in self else default
 
     def items(self) -> Any:
         return {name: self[name] for name in self}.items()

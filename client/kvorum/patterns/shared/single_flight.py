@@ -23,17 +23,17 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 
-current_flight: Final[ContextVar["Flight[Any] | None"]] = ContextVar("current_flight", default=None)
+current_flight: Final[ContextVar[Flight[Any] | None]] = ContextVar("current_flight", default=None)
 """The flight that runs the current code. It has to wait for everything that this code awaits."""
 
 
-def running_flight() -> "Flight[Any] | None":
+def running_flight() -> Flight[Any] | None:
     """The flight that runs the caller. A task that a flight has started can outlive it."""
     flight = current_flight.get()
     return None if flight is None or flight.has_ended else flight
 
 
-def enclosing_flights() -> Iterator["Flight[Any]"]:
+def enclosing_flights() -> Iterator[Flight[Any]]:
     """The flight that runs the caller, the flight that has started that one, and so on."""
     flight = running_flight()
     while flight is not None and not flight.has_ended:
@@ -52,7 +52,7 @@ def note_inputs(inputs: Mapping[Hashable, object]) -> None:
 class Flight(Generic[T]):
     """One computation that is running."""
 
-    def __init__(self, work: "Work[T]", *, kept: bool = False) -> None:
+    def __init__(self, work: Work[T], *, kept: bool = False) -> None:
         """Start the work. With `kept`, the flight continues if no caller waits for it."""
         self.is_given_up = self.has_ended = False
         self.awaited: list[Flight[Any]] = []
@@ -110,11 +110,11 @@ class Flight(Generic[T]):
             if not self._waiting and not self._kept:
                 await self.give_up()
 
-    def waits_for(self, other: "Flight[Any]") -> bool:
+    def waits_for(self, other: Flight[Any]) -> bool:
         """Whether this flight can only end after the other one."""
         return self is other or any(flight.waits_for(other) for flight in self.awaited)
 
-    async def _run(self, work: "Work[T]") -> T:
+    async def _run(self, work: Work[T]) -> T:
         current_flight.set(self)
         try:
             return await work(self)
@@ -178,7 +178,7 @@ class Flights(Generic[T]):
         flight = self._flights[key] = Flight(work, kept=kept)
         self._running.add(flight)
 
-        def on_done(task: "asyncio.Task[T]") -> None:
+        def on_done(task: asyncio.Task[T]) -> None:
             if not task.cancelled():
                 task.exception()  # Otherwise asyncio logs the error if all callers were cancelled.
             self._running.discard(flight)

@@ -62,7 +62,7 @@ class LockPartition(NamedTuple):
     @classmethod
     async def of(
         cls, kv: KV, prefix: str, name: str, timeout: float | None = None
-    ) -> "LockPartition":
+    ) -> LockPartition:
         partitions = await partition_count(kv, timeout)
         if partitions == 1 or has_hash_tag(prefix):
             return cls(kv)

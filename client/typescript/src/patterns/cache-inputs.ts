@@ -5,7 +5,6 @@ import { AsyncLocalStorage } from "node:async_hooks";
 export type Generation = { cache: string; tag: string; revision: bigint; writtenMs: number };
 
 const current = new AsyncLocalStorage<Inputs>();
-let computations = 0;
 
 export class Inputs {
   /** The generations, by the keys of their records. */
@@ -37,13 +36,10 @@ export class Inputs {
 
   /** Runs a computation, whose calls of caches add their tags to these inputs. */
   async collect<T>(compute: () => T | Promise<T>): Promise<T> {
-    computations++;
     try {
       return await current.run(this, compute);
     } finally {
       this.hasEnded = true;
-      // Before Node.js 24, an enabled storage slows down every promise of the process.
-      if (--computations === 0) current.disable();
     }
   }
 }

@@ -419,7 +419,7 @@ export class Cache<T> {
   private async read(kv: Kvorum, id: string, tags?: string[]): Promise<Seen> {
     const [entryKey, leaseKey] = [`${this.key("e", id)}`, `${this.key("l", id)}`];
     const own = tags ? [leaseKey, ...tags.map((tag) => `${this.key("t", tag)}`)] : [];
-    for (let needed = this.dependencies.get(id) ?? []; ; ) {
+    for (let needed = this.dependencies.get(id) ?? []; ;) {
       const began = moment();
       const keys = [...new Set([entryKey, ...own, ...needed])];
       const result = await send(kv, reading(keys.map((key) => Buffer.from(key))));

@@ -170,7 +170,7 @@ export class Catalog<T> {
   async checkGaps(index: string, revision: bigint, end: number): Promise<boolean> {
     const [{ definition, witness }, gaps] = [this.rules.get(index)!, this.gaps(index)];
     if (!witness?.hasGaps) {
-      for (let hasChanged; (hasChanged = await this.sharedStep(index, gaps)) !== undefined; ) {
+      for (let hasChanged; (hasChanged = await this.sharedStep(index, gaps)) !== undefined;) {
         if (performance.now() > end) {
           throw gapError(index, "is still being checked for", "repeat the search, or ");
         }

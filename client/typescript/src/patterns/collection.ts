@@ -319,7 +319,7 @@ export class Collection<T> {
     const countCollection = !RESERVED.has(this.name);
     const [kv, prefix] = [this.kv.within(given[0]), utf8(`${this.name}:`)];
     const request = { prefix, countCollection, snapshot: true, pageSize: MAX_PAGE_RECORDS };
-    for (let [count, pageToken] = [0, ""]; ; ) {
+    for (let [count, pageToken] = [0, ""]; ;) {
       const page = await kv.list({ ...request, pageToken }).catch(explainOldNode);
       if (countCollection) count += Number(page.count);
       else count += page.records.filter((one) => isOwn(this.name, one)).length;
@@ -346,7 +346,7 @@ export class Collection<T> {
   /** Returns the result, in which only one of `checks` can have failed. */
   private async write(kv: Kvorum, put: Put, record: T, checks: ReturnType<typeof checksOf>) {
     const stored = this.readBack(record, put.value);
-    for (let catalog: Catalog<T> | undefined; ; ) {
+    for (let catalog: Catalog<T> | undefined; ;) {
       catalog = await kv.limited(() => this.index(kv, put, stored, catalog));
       const guard = { key: catalogKey(this.name), revision: catalog.revision };
       try {

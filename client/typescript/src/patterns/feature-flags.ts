@@ -116,7 +116,7 @@ export class FeatureFlags {
   }
 
   private async change(kv: Kvorum, name: string, fields: Partial<Flag>): Promise<bigint> {
-    for (const key = this.key(name); ; ) {
+    for (const key = this.key(name); ;) {
       const record = await kv.get(key);
       const flag = { ...(record ? decode(name, record.value) : flagOf(name, {})), ...fields };
       const { succeeded, revision } = await putFlag(kv, key, flag, record?.revision ?? 0n);

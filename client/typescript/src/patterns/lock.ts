@@ -37,18 +37,11 @@ const DEFAULT_TTL_MS = 30_000;
 
 /** The calls of `run` whose work has led to the present code. `signal` is that of their `Held`. */
 const runs = new AsyncLocalStorage<{ id: string; signal: AbortSignal }[]>();
-let running = 0;
 
 const outerRuns = () => (runs.getStore() ?? []).filter(({ signal }) => !signal.aborted);
 
 async function runWork<T>(id: string, held: Held, work: (held: Held) => T) {
-  running++;
-  try {
-    return await runs.run([...outerRuns(), { id, signal: held.signal }], work, held);
-  } finally {
-    // Before Node.js 24, an enabled storage slows down every promise of the process.
-    if (--running === 0) runs.disable();
-  }
+  return await runs.run([...outerRuns(), { id, signal: held.signal }], work, held);
 }
 
 /** A lock that a caller has acquired. Its fields and functions can be destructured. */
@@ -195,7 +188,7 @@ export class Lock {
       for await (const _ of this.kv.watch({ key, since, puts: false, signal })) return;
     };
     const reading = async () => {
-      for (let leftMs = ahead.ttlMs; leftMs !== 0; ) {
+      for (let leftMs = ahead.ttlMs; leftMs !== 0;) {
         await sleep(Math.min((leftMs ?? Infinity) + EXPIRY_GRACE_MS, MAX_TIMER_MS), 0, { signal });
         leftMs = await this.kv.ttl(key, { signal }).catch(() => 1); // It outlasts an outage.
       }

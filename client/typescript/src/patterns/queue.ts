@@ -70,7 +70,7 @@ export class Queue<T = unknown> {
   /** Deletes a job unless a worker has taken it, or it is dead. True means that it will not run. */
   async cancel(job: string | { key: string }, ...rest: Rest<CallOptions>): Promise<boolean> {
     const kv = this.kv.within(...rest);
-    for (let record; (record = await this.find(kv, job)); ) {
+    for (let record; (record = await this.find(kv, job));) {
       const notes = fromJson<{ place: string; every_ms?: number }>(record.metadata);
       if (notes.every_ms) throw new RangeError("the job has a schedule: unschedule it in Python");
       // A worker can move a delayed job to a ready place. It does not change the record for this.

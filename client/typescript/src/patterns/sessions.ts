@@ -125,7 +125,7 @@ export class SessionStore {
   async update(token: string, change: (data: Data) => Data, ...rest: Rest<CallOptions>) {
     const kv = this.kv.within(...rest);
     callable(change);
-    for (let found; (found = await this.read(kv, token)) && found.leftMs > 0; ) {
+    for (let found; (found = await this.read(kv, token)) && found.leftMs > 0;) {
       const { key, value, revision } = found.data;
       const data = fromJson<Data>(value);
       const copy = { ...data };

@@ -71,7 +71,7 @@ def decode_files(
         raise file.damaged(str(error)) from error
 
 
-def read_checkpoint(path: Path) -> Generator[int, None, None]:
+def read_checkpoint(path: Path) -> Generator[int]:
     """Read the state in a checkpoint in short steps. Yields the number of records in each step.
 
     Raises StorageError if a file is missing, or a block does not match RocksDB's checksum.
@@ -91,7 +91,7 @@ def current_space(engine: Engine) -> Space:
     return _SPACE if held is None else layout.decode_space(layout.STATE_GROUP, held)
 
 
-def check_written_files(source: Source, folder: Path) -> Generator[int, None, None]:
+def check_written_files(source: Source, folder: Path) -> Generator[int]:
     """Let RocksDB read the files of a state, in short steps. Yields about how many bytes it has."""
     count, trailer = 0, source.trailer
     try:
@@ -105,7 +105,7 @@ def check_written_files(source: Source, folder: Path) -> Generator[int, None, No
         raise source.damaged(f"it has {count:,} records instead of {trailer.record_count:,}")
 
 
-def check_written_rows(source: Source, machine: Machine) -> Generator[int, None, None]:
+def check_written_rows(source: Source, machine: Machine) -> Generator[int]:
     """Compare a written state with its source, byte by byte. Yields the bytes after each step."""
     hasher, content, content_bytes = RowHasher(), blake2b(digest_size=CHECKSUM_BYTES), 0
     with closing(machine.read_snapshot(hasher)) as reader:

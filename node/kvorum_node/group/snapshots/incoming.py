@@ -123,7 +123,7 @@ class IncomingState:
     def _open(self) -> Machine:
         return Machine(self._databases.open(self._database), self._database.group)
 
-    async def _in_steps(self, steps: Generator[int, None, None]) -> None:
+    async def _in_steps(self, steps: Generator[int]) -> None:
         with closing(steps):
             await run_in_slices(steps, after_pause=lambda: self._admit(0))
 

@@ -93,7 +93,7 @@ It takes the next chunk only when the recipient has room for it. It raises Inter
 stream breaks, and another SnapshotFailed if the recipient refuses the snapshot."""
 
 
-async def checked(chunks: AsyncIterator[Chunk]) -> AsyncGenerator[bytes, None]:
+async def checked(chunks: AsyncIterator[Chunk]) -> AsyncGenerator[bytes]:
     """The data of the chunks. Raises SnapshotFailed if it is damaged or incomplete."""
     checksum = 0
     async for chunk in chunks:
@@ -106,7 +106,7 @@ async def checked(chunks: AsyncIterator[Chunk]) -> AsyncGenerator[bytes, None]:
     raise SnapshotFailed("the stream ended before the snapshot was complete")
 
 
-async def row_chunks(reader: SnapshotReader) -> AsyncGenerator[bytes, None]:
+async def row_chunks(reader: SnapshotReader) -> AsyncGenerator[bytes]:
     """The data of a state that is sent as rows, to a follower or as a backup."""
     now = asyncio.get_running_loop().time
     while True:

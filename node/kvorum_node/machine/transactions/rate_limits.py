@@ -184,7 +184,7 @@ class _Log:
     """The earlier times and their costs, the oldest first."""
 
     @classmethod
-    def load(cls, body: bytes) -> "_Log":
+    def load(cls, body: bytes) -> _Log:
         (window_ms, newest_ms, span_ms, newest, older), end = _numbers(body, 5)
         return cls(window_ms, newest_ms, newest_ms - span_ms, newest, older, body[end:])
 
@@ -204,7 +204,7 @@ class _Log:
     def reset_after_ms(self, limit: RateLimit, now_ms: int) -> int:
         return max(self.newest_ms + limit.window_ms - now_ms, 0) if self.newest else 0
 
-    def add_cost(self, limit: RateLimit, now_ms: int) -> "_Log":
+    def add_cost(self, limit: RateLimit, now_ms: int) -> _Log:
         if not self.newest:
             return _Log(limit.window_ms, now_ms, now_ms, limit.cost)
         if now_ms <= self.newest_ms:
@@ -223,7 +223,7 @@ class _Log:
         numbers = (self.window_ms, self.newest_ms, span_ms, self.newest, self.older)
         return _seal(RateLimit.SLIDING_LOG, numbers, self.runs)
 
-    def after(self, time_ms: int) -> "_Log":
+    def after(self, time_ms: int) -> _Log:
         """The requests after the given time."""
         if self.oldest_ms > time_ms:
             return self
@@ -310,7 +310,7 @@ class _Counter:
         windows = 2 if current else 1 if previous else 0
         return windows * limit.window_ms - now_ms % limit.window_ms if windows else 0
 
-    def add_cost(self, limit: RateLimit, now_ms: int) -> "_Counter":
+    def add_cost(self, limit: RateLimit, now_ms: int) -> _Counter:
         current, previous = self._counts_at(limit.window_ms, now_ms)
         return _Counter(limit.window_ms, now_ms, current + limit.cost, previous)
 
@@ -367,7 +367,7 @@ class _Level:
     def reset_after_ms(self, limit: RateLimit, now_ms: int) -> int:
         return _divide_rounding_up(self._level_at(limit, now_ms), limit.limit)
 
-    def add_cost(self, limit: RateLimit, now_ms: int) -> "_Level":
+    def add_cost(self, limit: RateLimit, now_ms: int) -> _Level:
         level = self._level_at(limit, now_ms) + limit.cost * limit.window_ms
         return _Level(limit.window_ms, limit.limit, now_ms, level)
 

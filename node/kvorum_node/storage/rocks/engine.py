@@ -575,7 +575,7 @@ class RocksEngine:
             files = os.scandir(self._path)
             others = (file for file in files if not file.name.endswith((".sst", ".blob")))
             return sum(map(_file_bytes, others)) + self._live_file_bytes()
-        except (OSError, StorageError):
+        except OSError, StorageError:
             if self._closed:  # a snapshot has replaced the engine in the meantime
                 return 0
             raise

@@ -71,7 +71,7 @@ class Scan:
         self._position, self._end = (upper, lower) if reverse else (lower, upper)
         """The tombstones up to the position are counted."""
 
-    def __iter__(self) -> "Scan":
+    def __iter__(self) -> Scan:
         return self
 
     def __next__(self) -> tuple[bytes, bytes]:

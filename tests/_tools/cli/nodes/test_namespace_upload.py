@@ -15,7 +15,7 @@ from kvorumpb.v1.namespace_pb2 import GetNamespacesResponse, ReplicaInfo
 NO_ROOM = "n2 has room for only 5 more bytes"
 
 
-def looks_like(*states: "ReplicaInfo.State.ValueType", waits: bool) -> GetNamespacesResponse:
+def looks_like(*states: ReplicaInfo.State.ValueType, waits: bool) -> GetNamespacesResponse:
     found = GetNamespacesResponse(nodes=[{"name": name, "up": True} for name in ("n1", "n2")])
     group = found.namespaces.add(name="shop", settings={"replicas": 2}).groups.add(id=2)
     group.leader = "n1"

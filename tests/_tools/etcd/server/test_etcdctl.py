@@ -33,7 +33,7 @@ class Etcdctl:
         assert ran.returncode == status, ran.stderr
         return ran.stdout + ran.stderr
 
-    def start(self, *arguments: str) -> "subprocess.Popen[str]":
+    def start(self, *arguments: str) -> subprocess.Popen[str]:
         process = subprocess.Popen([*self._command, *arguments], stdout=PIPE, text=True)
         self._stack.enter_context(process)
         self._stack.callback(process.kill)
@@ -43,7 +43,7 @@ class Etcdctl:
         return int(json.loads(self("get", "--prefix", prefix, "-w", "json")).get("count", 0))
 
 
-def lines(process: "subprocess.Popen[str]", count: int) -> list[str]:
+def lines(process: subprocess.Popen[str], count: int) -> list[str]:
     assert process.stdout is not None
     return [process.stdout.readline().strip() for _ in range(count)]
 

@@ -84,7 +84,7 @@ def up(
     """
     cluster = _cluster(directory, start_timeout)
 
-    async def start() -> "tuple[list[str], list[NodeReport]]":
+    async def start() -> tuple[list[str], list[NodeReport]]:
         flags = _prepare_tls(directory) if tls or variables_of(directory) else ()
         started = await cluster.up(nodes=nodes, base_port=base_port, flags=flags)
         return started, await cluster.status()
@@ -139,7 +139,7 @@ def add(
     cluster = _cluster(directory, start_timeout)
     before = {node.name for node in cluster.nodes}
 
-    def report(member: "cluster_pb2.Member", lag: int) -> None:
+    def report(member: cluster_pb2.Member, lag: int) -> None:
         display.update(membership.waiting_text(member, lag))
 
     with waiting("adding a node") as display:
@@ -328,7 +328,7 @@ def logs(
     print_logs(cluster, chosen, lines, follow=follow, label=node is None)
 
 
-def _cluster(directory: Path, start_seconds: float = START_SECONDS) -> "LocalCluster":
+def _cluster(directory: Path, start_seconds: float = START_SECONDS) -> LocalCluster:
     try:
         from kvorum._tools.local_cluster.cluster import LocalCluster  # noqa: PLC0415 - psutil and grpc
     except ModuleNotFoundError as error:
@@ -338,14 +338,14 @@ def _cluster(directory: Path, start_seconds: float = START_SECONDS) -> "LocalClu
     return LocalCluster(directory, start_seconds=start_seconds)
 
 
-def _look_at(cluster: "LocalCluster") -> Look:
-    async def look() -> "list[cluster_pb2.GetStatusResponse | None]":
+def _look_at(cluster: LocalCluster) -> Look:
+    async def look() -> list[cluster_pb2.GetStatusResponse | None]:
         return [report.status for report in await cluster.status()]
 
     return look
 
 
-def _resolve(cluster: "LocalCluster", name: str) -> str:
+def _resolve(cluster: LocalCluster, name: str) -> str:
     """Return the name of an existing node. `leader` selects the current leader."""
     return asyncio.run(cluster.leader()) if name == "leader" else cluster.node(name).name
 

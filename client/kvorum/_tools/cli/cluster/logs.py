@@ -17,7 +17,7 @@ FOLLOW_SECONDS: Final = 0.2
 
 
 def print_logs(
-    cluster: "LocalCluster", nodes: "Sequence[LocalNode]", lines: int, *, follow: bool, label: bool
+    cluster: LocalCluster, nodes: Sequence[LocalNode], lines: int, *, follow: bool, label: bool
 ) -> None:
     """Print the last lines of each node. With `label`, each line begins with its node's name."""
     # Store the end of each file before the lines are printed. --follow can then repeat a line, but

@@ -22,7 +22,7 @@ STATE_STYLES: Final = {"running": "green", "paused": "yellow", "dead": "red", CU
 
 
 def print_started(
-    cluster: "LocalCluster", reports: "Sequence[NodeReport]", started: Sequence[str]
+    cluster: LocalCluster, reports: Sequence[NodeReport], started: Sequence[str]
 ) -> None:
     """Print the result of `kvorum cluster up`."""
     out = console.out()
@@ -48,7 +48,7 @@ def print_started(
     _print_next_steps(cluster)
 
 
-def print_status(cluster: "LocalCluster", reports: "Sequence[NodeReport]") -> None:
+def print_status(cluster: LocalCluster, reports: Sequence[NodeReport]) -> None:
     """Print the result of `kvorum cluster status`."""
     cut_off = cluster.cut_off
     numbers = (*node_view.COUNTER_HEADINGS, "pid")
@@ -74,7 +74,7 @@ def print_status(cluster: "LocalCluster", reports: "Sequence[NodeReport]") -> No
             console.err().print(f"{report.node.name}: {escape(report.problem)}", soft_wrap=True)
 
 
-def print_json(cluster: "LocalCluster", reports: "Sequence[NodeReport]", **more: Any) -> None:
+def print_json(cluster: LocalCluster, reports: Sequence[NodeReport], **more: Any) -> None:
     """Print the target, the additional fields, the variables for TLS, and the nodes."""
     if variables := variables_of(cluster.directory):
         more["variables"] = variables
@@ -83,7 +83,7 @@ def print_json(cluster: "LocalCluster", reports: "Sequence[NodeReport]", **more:
     print(json.dumps({"target": cluster.target, **more, "nodes": rows}, indent=2))
 
 
-def explain_interrupted_add(cluster: "LocalCluster", before: Collection[str]) -> None:
+def explain_interrupted_add(cluster: LocalCluster, before: Collection[str]) -> None:
     """After `add` was interrupted, print the state of the new node and how to continue."""
     added = next((node for node in cluster.nodes if node.name not in before), None)
     if added is None:
@@ -103,7 +103,7 @@ def explain_interrupted_add(cluster: "LocalCluster", before: Collection[str]) ->
         membership.explain_continued_join(added.name)
 
 
-def _row(report: "NodeReport", cut_off: Collection[str]) -> dict[str, Any]:
+def _row(report: NodeReport, cut_off: Collection[str]) -> dict[str, Any]:
     """Return the node for `--json`. Unknown values are None."""
     node = report.node
     return {
@@ -122,13 +122,13 @@ def _row(report: "NodeReport", cut_off: Collection[str]) -> dict[str, Any]:
     }
 
 
-def _state_markup(report: "NodeReport", cut_off: Collection[str] = ()) -> str:
+def _state_markup(report: NodeReport, cut_off: Collection[str] = ()) -> str:
     is_cut_off = report.node.name in cut_off and report.state.value == "running"
     state = CUT_OFF if is_cut_off else report.state.value
     return f"[{STATE_STYLES[state]}]{state}[/]"
 
 
-def _print_next_steps(cluster: "LocalCluster") -> None:
+def _print_next_steps(cluster: LocalCluster) -> None:
     here = cluster.directory.absolute() == default_directory().absolute()
     target = "" if here else f" --target {cluster.target}"
     directory = "" if here else f" --dir {console.show_path(cluster.directory)}"

@@ -100,7 +100,7 @@ def delete(
         raise typer.Exit(FAILED)
 
 
-async def _delete_key(kv: "KV", key: str, revision: int | None, value: str | None) -> bool:
+async def _delete_key(kv: KV, key: str, revision: int | None, value: str | None) -> bool:
     if value is None:
         return await kv.delete(key, revision=revision)
     entry = await kv.get(key, type="bytes")
@@ -114,7 +114,7 @@ async def _delete_key(kv: "KV", key: str, revision: int | None, value: str | Non
     return True
 
 
-async def _delete_prefix(kv: "KV", prefix: str, limit: int | None) -> int:
+async def _delete_prefix(kv: KV, prefix: str, limit: int | None) -> int:
     """Return the number of deleted keys."""
     if not prefix:
         raise InvalidArgument("an empty prefix would delete every key: give a longer one")
@@ -133,7 +133,7 @@ async def _delete_prefix(kv: "KV", prefix: str, limit: int | None) -> int:
         return progress.records
 
 
-async def _delete_all(kv: "KV", prefix: str, count: Callable[[int], None]) -> None:
+async def _delete_all(kv: KV, prefix: str, count: Callable[[int], None]) -> None:
     # The last transaction deletes all remaining keys. Waiting for a batch without keys would
     # never end while another client keeps adding some.
     while True:
@@ -148,7 +148,7 @@ class _Remainder:
     A batch that began at the prefix would make the nodes read all deleted records again.
     """
 
-    def __init__(self, kv: "KV", prefix: str) -> None:
+    def __init__(self, kv: KV, prefix: str) -> None:
         self._kv = kv
         self._start = encode_key(prefix)
         self._end = prefix_end(self._start) or None

@@ -40,7 +40,7 @@ def deletions(
     history has no such deletion.
     """
 
-    async def print_all(kv: "KV") -> tuple[bool, int]:
+    async def print_all(kv: KV) -> tuple[bool, int]:
         stores, is_found, left_out = await kv.partitions(), False, 0
         for number, store in enumerate(stores):
             async for deleted in _read(store, prefix):
@@ -67,7 +67,7 @@ def deletions(
         )
 
 
-async def _read(kv: "KV", prefix: str) -> "AsyncIterator[Changes[bytes]]":
+async def _read(kv: KV, prefix: str) -> AsyncIterator[Changes[bytes]]:
     """Yield the deletions from the start of the history to the current revision."""
     since, newest = 0, await kv.revision()
     while since < newest:
@@ -91,7 +91,7 @@ async def _read(kv: "KV", prefix: str) -> "AsyncIterator[Changes[bytes]]":
             since = max(since + 1, int(error.metadata["oldest_revision"]))
 
 
-def _as_json(deleted: "Changes[bytes]", partition: int | None) -> bytes:
+def _as_json(deleted: Changes[bytes], partition: int | None) -> bytes:
     keys = [change.key for change in deleted.changes]
     content = {
         "revision": deleted.revision,
@@ -103,7 +103,7 @@ def _as_json(deleted: "Changes[bytes]", partition: int | None) -> bytes:
     return json_text.dump_line(content if partition is None else content | {"partition": partition})
 
 
-def _as_line(deleted: "Changes[bytes]", partition: int | None) -> bytes:
+def _as_line(deleted: Changes[bytes], partition: int | None) -> bytes:
     keys = [change.key for change in deleted.changes]
     parts = [
         str(deleted.revision) if partition is None else f"{partition}/{deleted.revision}",

@@ -15,7 +15,7 @@ PREVIEW_BYTES: Final = 200
 """The maximum length of a value in a table. `get` prints the whole value."""
 
 
-def describe(entry: "Entry[bytes]") -> dict[str, Any]:
+def describe(entry: Entry[bytes]) -> dict[str, Any]:
     """Convert an entry to an object for JSON."""
     return {
         **records.describe(records.of_entry(entry, None)),
@@ -34,7 +34,7 @@ def show_instant(at: datetime) -> str:
     return at.isoformat(timespec="milliseconds")
 
 
-def preview(entry: "Entry[bytes]") -> str:
+def preview(entry: Entry[bytes]) -> str:
     """Return the value as text, truncated for a list."""
     shown = show_bytes(entry.value[:PREVIEW_BYTES])
     return shown if len(entry.value) <= PREVIEW_BYTES else f"{shown}... ({len(entry.value)} bytes)"

@@ -76,7 +76,7 @@ def get(
         raise typer.Exit(FAILED)
 
 
-async def _get_all(kv: "KV", keys: list[str], revision: int | None) -> "list[Entry[bytes] | None]":
+async def _get_all(kv: KV, keys: list[str], revision: int | None) -> list[Entry[bytes] | None]:
     if revision is None and len(keys) > 1:
         reading = kv.atomic()
         for key in keys:
@@ -116,7 +116,7 @@ def history(
     """
     table = console.new_table("revision", "written", "value", numbers=["revision"])
 
-    async def read(kv: "KV") -> int:
+    async def read(kv: KV) -> int:
         count, is_gone = 0, not await kv.exists(key)
         async for entry in kv.history(key, type="bytes", limit=limit + 1):
             if (count := count + 1) > limit:
@@ -183,7 +183,7 @@ def list_(
     file, each line consists of the key, a tab and the value.
     """
 
-    async def read(kv: "KV") -> "tuple[Page[Any], list[str]]":
+    async def read(kv: KV) -> tuple[Page[Any], list[str]]:
         if index is None:
             return await read_page(kv, prefix, value), []
         # The patterns would slow down the start of each command.
@@ -195,7 +195,7 @@ def list_(
         page = await read_page(kv, start, exact)
         return page, [] if page.entries or cursor else await index_bounds.stored_names(kv, index)
 
-    async def read_page(kv: "KV", start: str, exact: str | None) -> "Page[Any]":
+    async def read_page(kv: KV, start: str, exact: str | None) -> Page[Any]:
         return await kv.list(
             start,
             index=index,
@@ -221,7 +221,7 @@ def list_(
         console.hint(f"the index of a collection begins with its name: try --index {name!r}")
 
 
-def _print_page_as_json(page: "Page[Any]", *, keys_only: bool) -> None:
+def _print_page_as_json(page: Page[Any], *, keys_only: bool) -> None:
     entries = [{"key": entry.key} if keys_only else describe(entry) for entry in page.entries]
     facts: dict[str, Any] = {
         "cursor": page.cursor,
@@ -233,7 +233,7 @@ def _print_page_as_json(page: "Page[Any]", *, keys_only: bool) -> None:
     console.write(json_text.dump_line({"entries": entries, **facts}))
 
 
-def _print_page(page: "Page[Any]", *, keys_only: bool) -> None:
+def _print_page(page: Page[Any], *, keys_only: bool) -> None:
     if keys_only and sys.stdout.isatty():
         for entry in page.entries:
             print(show_bytes(codecs.encode_key(entry.key), keep=""))
@@ -247,7 +247,7 @@ def _print_page(page: "Page[Any]", *, keys_only: bool) -> None:
         console.err().print(f"more: --cursor {page.cursor}", soft_wrap=True)
 
 
-def _print_entries(entries: "Iterable[Entry[bytes]]") -> None:
+def _print_entries(entries: Iterable[Entry[bytes]]) -> None:
     if sys.stdout.isatty():
         table = console.new_table("key", "value", "revision", numbers=["revision"])
         for entry in entries:
@@ -262,12 +262,12 @@ def _print_entries(entries: "Iterable[Entry[bytes]]") -> None:
             console.write(codecs.encode_key(entry.key) + b"\t" + entry.value + b"\n")
 
 
-def _print_value(entry: "Entry[bytes]") -> None:
+def _print_value(entry: Entry[bytes]) -> None:
     """Print a value to a terminal."""
     try:
         value = codecs.decode_value(entry.value, json_text.VALUE, entry.key)
         indented = json_text.dumps(value, indent=2)
-    except (DecodeError, RecursionError):
+    except DecodeError, RecursionError:
         console.out().print(Text(show_bytes(entry.value)), soft_wrap=True)
     else:
         console.out().print(JSONHighlighter()(show_bytes(indented.encode())), soft_wrap=True)

@@ -241,7 +241,7 @@ def _matching(names: Iterable[str], word: str) -> list[str]:
     return sorted(f"{name} " for name in names if name.startswith(word))
 
 
-async def _keys(kv: "KV", prefix: str) -> list[str]:
+async def _keys(kv: KV, prefix: str) -> list[str]:
     page = await kv.list(
         prefix, limit=MAX_COMPLETIONS, keys_only=True, type="bytes", timeout=COMPLETION_SECONDS
     )

@@ -53,7 +53,7 @@ def status(
         return
     name = choose_namespace(choose_target(target), namespace)
 
-    async def ask(admin: "ClusterAdmin") -> tuple[placement.ClusterState, list[str]]:
+    async def ask(admin: ClusterAdmin) -> tuple[placement.ClusterState, list[str]]:
         look = await placement.look(admin, name, timeout=timeout)
         return look, await admin.broken_paths(look.survey, timeout=timeout)
 
@@ -84,7 +84,7 @@ def status(
         raise typer.Exit(FAILED)
 
 
-def _status_row(address: str, outcome: "Status | KvorumError") -> dict[str, Any]:
+def _status_row(address: str, outcome: Status | KvorumError) -> dict[str, Any]:
     problem = str(outcome) if isinstance(outcome, KvorumError) else None
     status = None if isinstance(outcome, KvorumError) else outcome
     return {
@@ -103,7 +103,7 @@ def _status_row(address: str, outcome: "Status | KvorumError") -> dict[str, Any]
     }
 
 
-def _print_survey(survey: "Survey") -> None:
+def _print_survey(survey: Survey) -> None:
     numbers = node_view.COUNTER_HEADINGS
     table = console.new_table(
         "address", "name", "role", *numbers, "version", numbers=numbers, cut=["address"]

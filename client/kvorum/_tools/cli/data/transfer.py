@@ -48,7 +48,7 @@ def _check_encoding(name: str | None) -> str | None:
             name, "replace"
         )  # codecs.lookup also accepts base64, which is not a text encoding
         return codecs.lookup(name).name
-    except (LookupError, UnicodeError):
+    except LookupError, UnicodeError:
         raise typer.BadParameter(f"{name!r} is not a known text encoding") from None
 
 
@@ -357,7 +357,7 @@ def export(
     """
     with _open_sink(output, force=force) as sink, show_progress("exporting") as progress:
 
-        async def work(kv: "KV") -> list[str]:
+        async def work(kv: KV) -> list[str]:
             source = Export(kv, prefix, revision, may_be_torn=allow_inconsistent)
             async for page in source.pages():
                 for line in map(records.format_record, page):
@@ -388,7 +388,7 @@ def export(
         console.hint(note)
 
 
-async def _notes_of_export(kv: "KV", *, is_named: bool) -> list[str]:
+async def _notes_of_export(kv: KV, *, is_named: bool) -> list[str]:
     """`is_named`: the user has selected the namespace."""
     if is_named:
         # A cache entry whose tag was evicted is invalid only in an evicting namespace.

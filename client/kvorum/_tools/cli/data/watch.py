@@ -51,7 +51,7 @@ def watch(
     begins with the partition: 3/120.
     """
 
-    async def print_changes(kv: "KV") -> None:
+    async def print_changes(kv: KV) -> None:
         from kvorum.toolkit import has_hash_tag  # noqa: PLC0415 - imports the whole client
 
         stores = [kv] if has_hash_tag(prefix) else await kv.partitions()
@@ -77,7 +77,7 @@ def watch(
                 for number, one in enumerate(watches)
             )
 
-    async def print_until_pipe_closes(kv: "KV") -> None:
+    async def print_until_pipe_closes(kv: KV) -> None:
         await _until_first_ends([print_changes(kv), _raise_when_pipe_closes()])
 
     try:
@@ -101,9 +101,9 @@ async def _until_first_ends(work: Iterable[Coroutine[Any, Any, None]]) -> None:
 
 
 async def _print(
-    watch: "Watch[bytes]",
+    watch: Watch[bytes],
     partition: int | None,
-    show: "Callable[[Change[bytes], int | None], bytes]",
+    show: Callable[[Change[bytes], int | None], bytes],
 ) -> None:
     # Print all changes of a revision together. A user who continues after the last printed
     # revision with --since then misses no change.
@@ -141,7 +141,7 @@ def _pipe() -> int | None:
     return output if stat.S_ISFIFO(os.fstat(output).st_mode) else None
 
 
-def _as_json(change: "Change[bytes]", partition: int | None) -> bytes:
+def _as_json(change: Change[bytes], partition: int | None) -> bytes:
     content: dict[str, Any] = {
         "revision": change.revision,
         "at": entry_view.show_instant(change.at),
@@ -156,7 +156,7 @@ def _as_json(change: "Change[bytes]", partition: int | None) -> bytes:
     return json_text.dump_line(content)
 
 
-def _as_line(change: "Change[bytes]", partition: int | None) -> bytes:
+def _as_line(change: Change[bytes], partition: int | None) -> bytes:
     parts = [
         str(change.revision) if partition is None else f"{partition}/{change.revision}",
         entry_view.show_instant(change.at),
@@ -170,5 +170,5 @@ def _as_line(change: "Change[bytes]", partition: int | None) -> bytes:
     return "  ".join(parts).encode(errors="backslashreplace") + b"\n"
 
 
-def _shown_value(entry: "Entry[bytes]") -> str:
+def _shown_value(entry: Entry[bytes]) -> str:
     return entry_view.preview(entry).replace("\n", "\\n")

@@ -91,7 +91,7 @@ def web_console(
     place = parse_target(chosen)
     name = str(place.path.absolute() if isinstance(place, Directory) else place)
 
-    async def serve(kv: "KV") -> None:
+    async def serve(kv: KV) -> None:
         stopped = asyncio.Event()
         async with AsyncExitStack() as stack:
             stack.enter_context(system.on_signals((signal.SIGINT, signal.SIGTERM), stopped.set))
@@ -135,7 +135,7 @@ def _listen(host: str, port: int | None) -> socket.socket:
     return listener
 
 
-def _announce(address: "Address", target: str, *, read_only: bool, as_json: bool) -> None:
+def _announce(address: Address, target: str, *, read_only: bool, as_json: bool) -> None:
     if as_json:
         print(json.dumps({"url": address.url, "target": target, "read_only": read_only}))
     else:

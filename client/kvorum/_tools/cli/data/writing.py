@@ -75,7 +75,7 @@ def put(
     data = infer_value.read_argument(value, key, as_text=as_text, as_bytes=as_bytes)
     exists = False if if_absent else None
 
-    async def write(kv: "KV") -> int:
+    async def write(kv: KV) -> int:
         if not foreign:
             await require_own_partition(kv, key)
         return await _put(kv, key, data, ttl, revision=if_revision, exists=exists)
@@ -87,7 +87,7 @@ def put(
         console.out().print(f"revision {revision}")
 
 
-async def _put(kv: "KV", key: str, data: bytes, ttl: float | None, **conditions: Any) -> int:
+async def _put(kv: KV, key: str, data: bytes, ttl: float | None, **conditions: Any) -> int:
     """Most keys belong to no collection, and importing that pattern takes longer than a put."""
     name, _, rest = key.partition(keys.SEPARATOR)
     if not rest:
@@ -128,7 +128,7 @@ def add(
     A missing key counts as 0. --ttl applies only if the key did not exist.
     """
 
-    async def write(kv: "KV") -> "Sum":
+    async def write(kv: KV) -> Sum:
         if not foreign:
             await require_own_partition(kv, key)
         return await kv.add(key, amount, min=low, max=high, saturate=saturate, ttl=ttl)

@@ -165,7 +165,7 @@ def _memory(text: str) -> int:
     return size_bytes
 
 
-def _address(option: str, text: str) -> "Address":
+def _address(option: str, text: str) -> Address:
     from kvorum._tools.etcd.server.addresses import Address  # noqa: PLC0415 - other commands start faster
 
     try:
@@ -174,7 +174,7 @@ def _address(option: str, text: str) -> "Address":
         raise typer.BadParameter(str(error), param_hint=option) from None
 
 
-def _target(chosen: str, namespace: str | None, timeout: float) -> "Target":
+def _target(chosen: str, namespace: str | None, timeout: float) -> Target:
     from kvorum._base.security.connection import Security  # noqa: PLC0415 - imports grpc
     from kvorum._tools.etcd.server.users import Target  # noqa: PLC0415 - imports grpc
 
@@ -195,7 +195,7 @@ def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
     return factory
 
 
-async def _serve(target: "Target", settings: "Settings", *, as_json: bool) -> None:
+async def _serve(target: Target, settings: Settings, *, as_json: bool) -> None:
     from kvorum._tools.etcd.server.running import serving  # noqa: PLC0415 - needs the extra
 
     async def serve() -> None:

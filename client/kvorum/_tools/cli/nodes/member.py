@@ -125,7 +125,7 @@ def add(
     if learner and wait:
         raise typer.BadParameter("--wait waits for a voter: it cannot be used with --learner")
 
-    async def make(admin: "ClusterAdmin") -> tuple[str, list[str]]:
+    async def make(admin: ClusterAdmin) -> tuple[str, list[str]]:
         given = await admin.add_member(
             address, name=name or "", learner=learner, force=force, timeout=timeout
         )
@@ -196,7 +196,7 @@ def remove(
     the node still has replicas, and succeed if you repeat the removal later.
     """
 
-    async def remove_and_explain(admin: "ClusterAdmin") -> None:
+    async def remove_and_explain(admin: ClusterAdmin) -> None:
         explaining = asyncio.create_task(explain_waiting_moves(admin, name))
         try:
             removal = admin.remove_member(name, force=force, timeout=timeout, report=report)
@@ -236,7 +236,7 @@ def move_leader(
     """
     group = choose_namespace(choose_target(target), namespace)
 
-    async def move(admin: "ClusterAdmin") -> str:
+    async def move(admin: ClusterAdmin) -> str:
         address = await admin.find_leader(timeout=timeout, namespace=group)
         if (await admin.status(address, namespace=group)).name == name:
             return name
@@ -249,7 +249,7 @@ def move_leader(
     console.out().print(escape(f"{leader} leads {group or 'default'}"))
 
 
-def start_command(name: str, address: str, survey: "Survey") -> list[str]:
+def start_command(name: str, address: str, survey: Survey) -> list[str]:
     """Return the command that starts the node for the first time."""
     from kvorum._base.security.connection import Security  # noqa: PLC0415 - imports grpc
 
@@ -269,7 +269,7 @@ def start_command(name: str, address: str, survey: "Survey") -> list[str]:
     return command
 
 
-def known_addresses(survey: "Survey") -> list[str]:
+def known_addresses(survey: Survey) -> list[str]:
     """Return the addresses of the members, as reported by the node with the latest information."""
     return [] if survey.best is None else [member.address for member in survey.best.members]
 
@@ -277,12 +277,12 @@ def known_addresses(survey: "Survey") -> list[str]:
 def _wait_until_voter(target: str | None, name: str) -> None:
     started = False
 
-    def report(member: "cluster_pb2.Member", lag: int) -> None:
+    def report(member: cluster_pb2.Member, lag: int) -> None:
         nonlocal started
         started = not has_not_started(member)
         display.update(waiting_text(member, lag))
 
-    async def wait(admin: "ClusterAdmin") -> None:
+    async def wait(admin: ClusterAdmin) -> None:
         await display.during(admin.wait_until_voter(name, report), look_with(admin), member=name)
 
     with waiting(f"waiting for {name}") as display:
@@ -301,7 +301,7 @@ def _wait_until_voter(target: str | None, name: str) -> None:
             raise typer.Exit(INTERRUPTED) from None
 
 
-def _change(target: str | None, message: str, make: "Callable[[ClusterAdmin], Awaitable[T]]") -> T:
+def _change(target: str | None, message: str, make: Callable[[ClusterAdmin], Awaitable[T]]) -> T:
     with _explaining_errors(), console.err().status(message):
         return with_admin(target, make)
 
@@ -328,7 +328,7 @@ def _explaining_errors() -> Generator[None]:
 
 
 def _row(
-    member: "cluster_pb2.Member", view: "cluster_pb2.GetStatusResponse", survey: "Survey"
+    member: cluster_pb2.Member, view: cluster_pb2.GetStatusResponse, survey: Survey
 ) -> dict[str, Any]:
     """Return the member for `--json`. Unknown values are None."""
     led = survey.leader is not None

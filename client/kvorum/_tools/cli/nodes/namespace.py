@@ -94,7 +94,7 @@ def create(
     if evict and not quota:
         raise typer.BadParameter("--evict needs a --quota, such as 1GiB")
 
-    async def work(api: "Namespaces") -> "tuple[NamespaceInfo, Overview]":
+    async def work(api: Namespaces) -> tuple[NamespaceInfo, Overview]:
         created = await api.create(
             name,
             replicas=replicas,
@@ -134,7 +134,7 @@ def show(
 ) -> None:
     """Show the leaders, replicas and moves of a namespace, and the hosts and zones of its nodes."""
 
-    async def work(api: "Namespaces") -> "tuple[NamespaceInfo, Overview]":
+    async def work(api: Namespaces) -> tuple[NamespaceInfo, Overview]:
         return await api.get(name), await api.overview()
 
     namespace, overview = _run(target, timeout, work)
@@ -171,7 +171,7 @@ def set_(
     if (replicas, history, quota) == (None, None, None):
         raise typer.BadParameter("give --replicas, --history or --quota")
 
-    async def work(api: "Namespaces") -> "tuple[NamespaceInfo, Overview]":
+    async def work(api: Namespaces) -> tuple[NamespaceInfo, Overview]:
         changed = await api.set(name, replicas=replicas, history=history, quota=quota)
         return changed, await api.overview()
 
@@ -216,7 +216,7 @@ def drop(
     print(json.dumps({"dropped": name}) if as_json else f"dropped {name}")
 
 
-def _confirm(namespace: "NamespaceInfo", target: str) -> None:
+def _confirm(namespace: NamespaceInfo, target: str) -> None:
     console.hint(f"This deletes the namespace {namespace.name} of {target} with all its data.")
     console.err().print("Type its name to continue: ", end="")
     if sys.stdin.readline().strip() != namespace.name:
@@ -251,7 +251,7 @@ app.command()(namespace_repair.recover)
 def _run(
     target: str | None,
     timeout: float,
-    work: "Callable[[Namespaces], Awaitable[T]]",
+    work: Callable[[Namespaces], Awaitable[T]],
     *,
     create: bool = False,
 ) -> T:
@@ -261,7 +261,7 @@ def _run(
 
 
 def _print_result(
-    verb: str, namespace: "NamespaceInfo", overview: "Overview", *, as_json: bool
+    verb: str, namespace: NamespaceInfo, overview: Overview, *, as_json: bool
 ) -> None:
     if as_json:
         _print_json(namespace_view.describe(namespace, overview))

@@ -133,7 +133,7 @@ def recover(
         console.err().print("further replicas are added now: see `kvorum namespace show`")
 
 
-async def _wait_for_replicas(admin: "ClusterAdmin", name: str) -> bool:
+async def _wait_for_replicas(admin: ClusterAdmin, name: str) -> bool:
     from kvorum._tools.cli.nodes.namespace_upload import wait_for_replicas  # noqa: PLC0415 - grpc
 
     with waiting(f"{name} is usable") as display:
@@ -149,7 +149,7 @@ async def _wait_for_replicas(admin: "ClusterAdmin", name: str) -> bool:
     return not obstacle
 
 
-def _consequences(loss: "LostGroup") -> str:
+def _consequences(loss: LostGroup) -> str:
     best = loss.survivor
     if best is None:
         return NO_SURVIVOR.format(name=loss.name)

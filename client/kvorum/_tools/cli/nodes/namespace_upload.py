@@ -72,7 +72,7 @@ def _usual_source(file: SnapshotFile, name: str) -> str:
 
 async def _parts(
     file: SnapshotFile, states: Iterator[Section], report: Callable[[int], None]
-) -> AsyncGenerator[SaveSnapshotResponse, None]:
+) -> AsyncGenerator[SaveSnapshotResponse]:
     """The file is read in a thread: a pipe can block, and the connection needs the event loop."""
     while state := await asyncio.to_thread(next, states, None):
         yield SaveSnapshotResponse(header=state.header)

@@ -143,7 +143,7 @@ def save(
     _print_result(saved, file, as_json=as_json)
 
 
-def _protect_other_backup(path: Path, saved: "SavedSnapshot") -> None:
+def _protect_other_backup(path: Path, saved: SavedSnapshot) -> None:
     """Refuse to replace a backup that the new one does not continue.
 
     Nodes that have lost their data can form an empty cluster, even with the same ID. A job that
@@ -154,7 +154,7 @@ def _protect_other_backup(path: Path, saved: "SavedSnapshot") -> None:
     try:
         with path.open("rb") as source:
             reason = _find_gap(SnapshotFile(source, str(path)).read_sections(), saved.sections)
-    except (FileNotFoundError, SnapshotFileDamaged):
+    except FileNotFoundError, SnapshotFileDamaged:
         return
     if reason:
         raise InvalidArgument(
@@ -163,13 +163,13 @@ def _protect_other_backup(path: Path, saved: "SavedSnapshot") -> None:
         )
 
 
-def _find_gap(old: Iterable["Section"], new: Sequence["Section"]) -> str | None:
+def _find_gap(old: Iterable[Section], new: Sequence[Section]) -> str | None:
     """Compare all groups that both backups have, because `default` can be almost unused."""
     from kvorum._base.network.cluster_identity import are_related  # noqa: PLC0415 - slow
 
     has_default = any(one.group == namespaces.DEFAULT_GROUP for one in new)
 
-    def identify(section: "Section") -> object:
+    def identify(section: Section) -> object:
         """A new cluster numbers its groups anew. Only `default` shows that it is still the same."""
         return section.group if has_default else (section.namespace.name, section.partition)
 
@@ -188,7 +188,7 @@ def _find_gap(old: Iterable["Section"], new: Sequence["Section"]) -> str | None:
     return None
 
 
-def _print_result(saved: "SavedSnapshot", file: str, *, as_json: bool) -> None:
+def _print_result(saved: SavedSnapshot, file: str, *, as_json: bool) -> None:
     for name in saved.dropped:
         console.err().print(f"{escape(name)} was dropped during the backup, and is not in the file")
     facts = snapshot_view.describe(saved.sections, saved.format, saved.file_bytes)
@@ -209,7 +209,7 @@ app.command()(node_commands.restore)
 async def _save_cluster(
     addresses: tuple[str, ...],
     sink: BinaryIO,
-    report: "Report",
+    report: Report,
     *,
     namespace: str,
     can_rewind: bool,
@@ -218,7 +218,7 @@ async def _save_cluster(
     max_format: int,
     timeout: float,
     attempts: int,
-) -> "SavedSnapshot":
+) -> SavedSnapshot:
     from kvorum._tools.admin.cluster import ClusterAdmin  # noqa: PLC0415 - imports grpc
     from kvorum._tools.cli.nodes import snapshot_download  # noqa: PLC0415 - the same
 
@@ -244,12 +244,12 @@ async def _save_cluster(
 async def _save_directory(
     path: Path,
     sink: BinaryIO,
-    report: "Report",
+    report: Report,
     namespace: str,
     max_format: int,
     *,
     can_rewind: bool,
-) -> "SavedSnapshot":
+) -> SavedSnapshot:
     from kvorum._tools.cli.nodes import snapshot_download  # noqa: PLC0415 - imports grpc
 
     async with node_commands.export_directory(path, max_format) as export:

@@ -74,8 +74,8 @@ def verify(
 
 
 async def _verify(
-    admin: "ClusterAdmin", name: str, timeout: float, show: Callable[[str], None]
-) -> "dict[str, Verification | KvorumError]":
+    admin: ClusterAdmin, name: str, timeout: float, show: Callable[[str], None]
+) -> dict[str, Verification | KvorumError]:
     """Verify one group after the other, because each of them reads all of its data."""
     look = await placement.look(admin, name, timeout=min(timeout, ELECTION_SECONDS))
     is_one_group = name != "" and name == (look.group or DEFAULT)
@@ -100,7 +100,7 @@ async def _verify(
     return results
 
 
-def _print_groups(results: "Mapping[str, Verification | KvorumError]") -> None:
+def _print_groups(results: Mapping[str, Verification | KvorumError]) -> None:
     numbers = ("revision", "records")
     table = console.new_table("namespace", *numbers, "hash", "members", numbers=numbers)
     for group, found in results.items():
@@ -122,7 +122,7 @@ def _print_groups(results: "Mapping[str, Verification | KvorumError]") -> None:
             _print_problems(found, f"{group}: ")
 
 
-def _describe(found: "Verification") -> dict[str, object]:
+def _describe(found: Verification) -> dict[str, object]:
     """Return the fields for `--json`. Unknown values are None."""
     known = bool(found.hash)
     return {
@@ -135,7 +135,7 @@ def _describe(found: "Verification") -> dict[str, object]:
     }
 
 
-def _print(found: "Verification") -> None:
+def _print(found: Verification) -> None:
     table = console.new_table("name", "state")
     for name, verdict in found.members.items():
         table.add_row(escape(name), f"[{STYLES[verdict]}]{verdict}[/]")
@@ -150,7 +150,7 @@ def _print(found: "Verification") -> None:
     _print_problems(found)
 
 
-def _print_problems(found: "Verification", where: str = "") -> None:
+def _print_problems(found: Verification, where: str = "") -> None:
     if not found.hash and found.unfinished:
         console.print_error(
             f"{where}the timeout has ended before {', '.join(found.unfinished)} had read all data:"

@@ -47,7 +47,7 @@ class Kind(StrEnum):
     ELECTION = "election"
 
 
-async def _names(kv: "KV", ctx: typer.Context, incomplete: str) -> Iterable[str]:
+async def _names(kv: KV, ctx: typer.Context, incomplete: str) -> Iterable[str]:
     kinds = [Kind.LOCK] if ctx.info_name == "run" else _kinds(ctx.params.get("kind"))
     lines, _ = await _list(kv, kinds, incomplete, 100)
     return dict.fromkeys(line.name for line in lines)
@@ -157,7 +157,7 @@ def run(
     if not system.IS_UNIX:
         raise InvalidArgument("kvorum lock run needs Linux or macOS: on Windows, use it in WSL")
 
-    async def work(kv: "KV") -> "tuple[int | None, Outcome | None]":
+    async def work(kv: KV) -> tuple[int | None, Outcome | None]:
         from kvorum._tools.cli.patterns import locked_command  # noqa: PLC0415 - not for Windows
 
         if not foreign:
@@ -194,7 +194,7 @@ async def _announce_wait(lock: Lock, name: str) -> None:
         console.hint(f"waiting for the lock {name!r}, which {holder.owner!r} holds")
 
 
-def _judge(name: str, outcome: "Outcome | None", busy_status: int) -> tuple[str, int, str | None]:
+def _judge(name: str, outcome: Outcome | None, busy_status: int) -> tuple[str, int, str | None]:
     """Return the result for `--json`, the exit status, and the message of an error."""
     if outcome is None:
         advice = "`kvorum lock show` shows the holder, and --wait sets how long to wait"
@@ -223,7 +223,7 @@ def show(
     no callers.
     """
 
-    async def work(kv: "KV") -> list[NamedLine]:
+    async def work(kv: KV) -> list[NamedLine]:
         async def read(one: Kind) -> NamedLine | None:
             return await read_line(kv, one.value, name)
 
@@ -303,9 +303,7 @@ async def _where_allowed(kinds: list[Kind], read: Callable[[Kind], Awaitable[T]]
     return results
 
 
-async def _list(
-    kv: "KV", kinds: list[Kind], prefix: str, limit: int
-) -> tuple[list[NamedLine], bool]:
+async def _list(kv: KV, kinds: list[Kind], prefix: str, limit: int) -> tuple[list[NamedLine], bool]:
     """Return up to `limit` lines of each kind, and whether there may be more."""
 
     async def read(kind: Kind) -> tuple[list[NamedLine], str | None]:

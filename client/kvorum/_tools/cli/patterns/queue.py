@@ -31,11 +31,11 @@ _COMPLETED_JOBS: Final = 50
 app = typer.Typer(help="Show job queues, manage their jobs, and run workers.", no_args_is_help=True)
 
 
-async def _find_queues(kv: "KV", _: typer.Context, beginning: str) -> list[str]:
+async def _find_queues(kv: KV, _: typer.Context, beginning: str) -> list[str]:
     return sorted({place.name for place in await find_queues(kv, beginning)})
 
 
-async def _find_dead_jobs(kv: "KV", ctx: typer.Context, beginning: str) -> list[str]:
+async def _find_dead_jobs(kv: KV, ctx: typer.Context, beginning: str) -> list[str]:
     # The cursor of dead jobs is an ID, so the page begins with the first match.
     queue = Queue(kv, ctx.params.get("name") or "")
     page = await queue.jobs("dead", limit=_COMPLETED_JOBS, cursor=beginning or None)
@@ -45,7 +45,7 @@ async def _find_dead_jobs(kv: "KV", ctx: typer.Context, beginning: str) -> list[
 def _parse_time(text: str) -> datetime:
     try:
         return datetime.fromisoformat(text.strip()).astimezone()
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise typer.BadParameter(
             f"{text!r} is not a time: write '2030-01-31 09:30', or 2030-01-31T09:30+01:00"
         ) from None
@@ -82,7 +82,7 @@ def list_(
     few workers. The exit status is 1 if a queue is left out because it has a damaged key.
     """
 
-    async def work(kv: "KV") -> None:
+    async def work(kv: KV) -> None:
         try:
             places = await find_queues(kv, prefix)
         except PermissionDenied as error:
@@ -163,7 +163,7 @@ def status(
         if explanation := await _explain_empty(place):
             console.hint(explanation)
 
-    async def work(kv: "KV") -> None:
+    async def work(kv: KV) -> None:
         place = await _place(kv, name, only_reads=True)
         await (show_queue(place) if id is None else show_job(place, id))
 
@@ -208,7 +208,7 @@ def put(
         raise typer.BadParameter("give --delay or --at, not both")
     data = infer_value.read_argument(value, "the job", as_text=as_text, as_bytes=as_bytes)
 
-    async def work(kv: "KV") -> None:
+    async def work(kv: KV) -> None:
         queue = Queue((await _place(kv, name)).kv, name, type="bytes")
         if not foreign:
             await require_own_keys(kv, "queue", name)
@@ -246,7 +246,7 @@ def dead(
     job is one line, which also has them.
     """
 
-    async def work(kv: "KV") -> None:
+    async def work(kv: KV) -> None:
         place, shown = await _place(kv, name, only_reads=True), 0
         async for job in _jobs(partial(Queue(place.kv, name).search_dead, search), limit + 1):
             if shown == limit:
@@ -377,7 +377,7 @@ def schedules(
 ) -> None:
     """List the scheduled jobs, with the times of their next runs."""
 
-    async def work(kv: "KV") -> None:
+    async def work(kv: KV) -> None:
         place = await _place(kv, name, only_reads=True)
         found = await Queue(place.kv, name).schedules()
         if as_json:
@@ -423,7 +423,7 @@ def unschedule(
     )
 
 
-async def _place(kv: "KV", name: str, *, only_reads: bool = False) -> Place:
+async def _place(kv: KV, name: str, *, only_reads: bool = False) -> Place:
     """Return the store of the queue. A name without a hash tag is searched in all partitions."""
     if await needs_partition(kv, name) and (found := await find_queues(kv, f"{name}:")):
         return choose_partition(found, f"the queue {name!r}", only_reads=only_reads)
@@ -442,7 +442,7 @@ def _change(
 ) -> None:
     """Run `work`, which returns the number of changed jobs, and why others were not changed."""
 
-    async def change(kv: "KV") -> None:
+    async def change(kv: KV) -> None:
         place = await _place(kv, name)
         count, problems = await work(Queue(place.kv, name))
         if as_json:
@@ -503,11 +503,11 @@ async def _jobs(
             return
 
 
-async def _has_jobs(kv: "KV", name: str) -> bool:
+async def _has_jobs(kv: KV, name: str) -> bool:
     return bool(await queue_names(kv, f"{name}:"))
 
 
-async def _similar(kv: "KV", name: str, cutoff: float = 0.6) -> str | None:
+async def _similar(kv: KV, name: str, cutoff: float = 0.6) -> str | None:
     """Return the name of another queue that the user may have meant."""
     with suppress(PermissionDenied):
         others = [place.name for place in await find_queues(kv) if place.name != name]

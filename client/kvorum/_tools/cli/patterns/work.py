@@ -109,7 +109,7 @@ def work(
     and exits with status 0. A second signal ends it at once.
     """
 
-    async def run(kv: "KV") -> None:
+    async def run(kv: KV) -> None:
         # The handler's module usually has a second store.
         asyncio.get_running_loop().set_exception_handler(log_unless_spurious)
         first, *others = [Queue(kv, one.strip(), type=value_type) for one in name.split(",")]
@@ -142,13 +142,13 @@ def work(
         with_store(target, namespace, timeout, run, create=not until_empty, run=place)
 
 
-def _in_store(store: "Opening", work: "Callable[[KV], Awaitable[None]]") -> None:
+def _in_store(store: Opening, work: Callable[[KV], Awaitable[None]]) -> None:
     """Run the worker in the thread of the store. Only a store with a thread lets handlers fork."""
     with SyncKV.open(store) as kv:
         kv.run(work)
 
 
-def _in_this_thread(store: "Opening", work: "Callable[[KV], Awaitable[None]]") -> None:
+def _in_this_thread(store: Opening, work: Callable[[KV], Awaitable[None]]) -> None:
     """Run the worker in this thread, because its handler can fork in the worker's event loop."""
 
     async def session() -> None:

@@ -52,7 +52,7 @@ def enable(
     At least one administrator must exist: a user with an administrator role and a token.
     """
 
-    async def work(admin: "AccessAdmin") -> list[str]:
+    async def work(admin: AccessAdmin) -> list[str]:
         if administrator is not None:
             await admin.put_role("administrator", administrator=True)
             await admin.put_user(administrator, roles=["administrator"])
@@ -160,7 +160,7 @@ def set_role(
         console.warn(warning)
     chosen = choose_namespace(choose_target(target), namespace) or DEFAULT
 
-    async def work(admin: "AccessAdmin") -> dict[str, _Prefixes]:
+    async def work(admin: AccessAdmin) -> dict[str, _Prefixes]:
         before = (await admin.rules()).roles  # the change may take this right from the caller
         await admin.put_role(
             name, read=readable, write=writable, administrator=administrator, namespace=chosen
@@ -284,7 +284,7 @@ def revoke_token(
     _run(target, lambda admin: admin.revoke_token(token_id))
 
 
-def _run(target: str | None, work: "Callable[[AccessAdmin], Awaitable[T]]") -> T:
+def _run(target: str | None, work: Callable[[AccessAdmin], Awaitable[T]]) -> T:
     from kvorum._tools.admin.access import AccessAdmin  # noqa: PLC0415 - imports grpc
 
     async def connected() -> T:
@@ -300,7 +300,7 @@ def _prefixes(given: list[str] | None, patterns: list[str] | None) -> list[str]:
     return list(dict.fromkeys(chain(given or (), *map(prefixes, patterns or ()))))
 
 
-def _by_namespace(role: "AccessRole") -> dict[str, _Prefixes]:
+def _by_namespace(role: AccessRole) -> dict[str, _Prefixes]:
     prefixes: dict[str, _Prefixes] = {}
     for permission in role.permissions:
         levels = prefixes.setdefault(permission.namespace or DEFAULT, {"read": [], "write": []})
@@ -309,7 +309,7 @@ def _by_namespace(role: "AccessRole") -> dict[str, _Prefixes]:
     return prefixes
 
 
-def _granted(role: "AccessRole") -> dict[str, Any]:
+def _granted(role: AccessRole) -> dict[str, Any]:
     return _summary(role.name, role.administrator, _by_namespace(role))
 
 
@@ -345,7 +345,7 @@ def _describe_prefixes(levels: _Prefixes) -> str:
     )
 
 
-def _users(rules: "AccessRules") -> list[dict[str, object]]:
+def _users(rules: AccessRules) -> list[dict[str, object]]:
     return [
         {
             "name": user.name,

@@ -131,21 +131,21 @@ def list_(*, directory: DirectoryOption = DEFAULT_DIRECTORY, as_json: JsonOption
     console.out().print(table)
 
 
-def _issue(directory: Path, name: str, kind: str, hosts: "Iterable[str]", days: int) -> None:
+def _issue(directory: Path, name: str, kind: str, hosts: Iterable[str], days: int) -> None:
     from kvorum._base.security.certificates import Kind  # noqa: PLC0415 - of the extra `node`
 
     issued = _open(directory).issue(name, Kind[kind], hosts, days=days)
     _report(directory, [issued])
 
 
-def _open(directory: Path) -> "CertificateDirectory":
+def _open(directory: Path) -> CertificateDirectory:
     with console.require_node_extra("`kvorum certs`"):
         from kvorum._base.security.certificates import CertificateDirectory  # noqa: PLC0415 - as above
 
     return CertificateDirectory(directory)
 
 
-def _report(directory: Path, issued: "Iterable[Issued]") -> None:
+def _report(directory: Path, issued: Iterable[Issued]) -> None:
     for certificate in issued:
         file = "ca" if certificate.kind.name == "CA" else certificate.name
         path = console.show_path(directory / file)

@@ -102,7 +102,7 @@ def _ranges(index: StoredIndex, typed: str, is_beginning: bool) -> list[tuple[by
     # A function without a type can return one value, or a tuple.
     for types in [index.types] if index.types else [(None,), (None,) * _MAX_UNTYPED_PARTS]:
         parts = [text.parse_name(part.strip()) for part in typed.split(",", len(types) - 1)]
-        for reading in product(*map(_readings, parts, types)):
+        for reading in product(*map(_readings, parts, types, strict=False)):
             with suppress(InvalidArgument):
                 is_tuple = len(types) > 1
                 ranges.add(index.range_of(reading, is_beginning=is_beginning, is_tuple=is_tuple))

@@ -45,7 +45,7 @@ class Count:
     is_exact: bool = True
     """False if there can be more keys than were counted."""
 
-    def __add__(self, other: "Count") -> "Count":
+    def __add__(self, other: Count) -> Count:
         return Count(self.keys + other.keys, self.is_exact and other.is_exact)
 
 

@@ -47,7 +47,7 @@ class Address:
         return self.host == "localhost" if ip is None else ip.is_loopback
 
     @property
-    def reachable(self) -> "Address":
+    def reachable(self) -> Address:
         """The address with the name of this machine in place of "all interfaces"."""
         ip = ip_of(self.host)
         return Address(socket.gethostname(), self.port) if ip and ip.is_unspecified else self

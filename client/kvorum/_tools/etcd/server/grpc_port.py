@@ -108,7 +108,7 @@ class GrpcPort(grpc.GenericRpcHandler):
         with self._claim:
             await asyncio.gather(*(server.stop(grace_seconds) for server in self._servers))
 
-    def service(self, details: grpc.HandlerCallDetails) -> "grpc.RpcMethodHandler[Any, Any]":
+    def service(self, details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any]:
         if handler := self._handlers.get(details.method):
             return handler
 
@@ -117,7 +117,7 @@ class GrpcPort(grpc.GenericRpcHandler):
 
         return grpc.stream_stream_rpc_method_handler(refuse)
 
-    def _handler(self, path: str, method: Unary | Stream) -> "grpc.RpcMethodHandler[Any, Any]":
+    def _handler(self, path: str, method: Unary | Stream) -> grpc.RpcMethodHandler[Any, Any]:
         def parse(data: bytes) -> Message:
             with suppress(DecodeError, TypeError):  # without a request, `data` is grpc.aio.EOF
                 return method.request.FromString(data)
@@ -145,7 +145,7 @@ class GrpcPort(grpc.GenericRpcHandler):
             async def send(response: Message) -> None:
                 try:
                     await context.write(response.SerializeToString())
-                except (grpc.aio.InternalError, asyncio.InvalidStateError):
+                except grpc.aio.InternalError, asyncio.InvalidStateError:
                     raise EtcdError(Code.CANCELLED, "the client has gone") from None
 
             parsed = (parse(data) async for data in requests)

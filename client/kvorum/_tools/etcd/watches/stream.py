@@ -26,7 +26,7 @@ HOLD_SECONDS: Final = 1.0
 
 async def watch(
     requests: AsyncIterator[pb.WatchRequest], caller: Caller
-) -> AsyncGenerator[pb.WatchResponse, None]:
+) -> AsyncGenerator[pb.WatchResponse]:
     """Serve a stream. Its watches continue after the last request."""
     stream = _Stream(caller)
     try:

@@ -53,7 +53,7 @@ class Barrier:
         self._settled = asyncio.Event()
         self._lifted = asyncio.Event()
 
-    def lower(self, revision: int, behind: Iterable["Watcher"]) -> None:
+    def lower(self, revision: int, behind: Iterable[Watcher]) -> None:
         self.revision, self._behind, self._is_valid = revision, set(behind), True
         self._lifted.clear()
         self._settled.clear()
@@ -63,7 +63,7 @@ class Barrier:
         self._behind.clear()
         self._lifted.set()
 
-    def arrive(self, watcher: "Watcher") -> None:
+    def arrive(self, watcher: Watcher) -> None:
         """Record that a watch has reached the revision, or has ended."""
         self._behind.discard(watcher)
         if not self._behind:

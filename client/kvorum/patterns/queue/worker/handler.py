@@ -65,7 +65,7 @@ class RecordedCalls:
     def __init__(self) -> None:
         self._calls: list[tuple[str, tuple[Any, ...], dict[str, Any]]] = []
 
-    def __getattr__(self, name: str) -> Callable[..., "RecordedCalls"]:
+    def __getattr__(self, name: str) -> Callable[..., RecordedCalls]:
         if name.startswith("_"):
             raise AttributeError(name)
 

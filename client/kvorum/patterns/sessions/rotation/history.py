@@ -55,7 +55,7 @@ class History:
     """Short hashes. They admit no request, but identify a running one whose copy has ended."""
 
     @classmethod
-    def decode(cls, value: bytes) -> "History":
+    def decode(cls, value: bytes) -> History:
         stored = JSON.decode(value)
         copies: dict[str, Copy] = {}
         data: dict[str, Any] = {}

@@ -336,7 +336,7 @@ class Visit:
                 stored.expire(now, is_current_used=is_used)
                 stored.withdraw(found.session.data)
                 history = stored if stored.current == history.current else history
-            except (ValueError, LookupError, TypeError, AttributeError):
+            except ValueError, LookupError, TypeError, AttributeError:
                 log_invalid(entry.key)
         self.is_overtaken = history.current != self._token.hash
 

@@ -1,0 +1,35 @@
+"""Frameworks and test doubles read signatures, which evaluates their annotations."""
+
+import inspect
+import pkgutil
+from importlib import import_module
+
+import kvorum
+
+
+def public_modules(package):
+    yield package
+    for _, name, _ in pkgutil.iter_modules(getattr(package, "__path__", ())):
+        if not name.startswith("_") and name != "django":  # Its modules need settings.
+            yield from public_modules(import_module(f"{package.__name__}.{name}"))
+
+
+def functions_of(module):
+    for name in dir(module):
+        found = None if name.startswith("_") else getattr(module, name)
+        members = inspect.getmembers_static(found) if inspect.isclass(found) else [(name, found)]
+        for _, one in members:
+            if inspect.isfunction(one) and one.__module__.startswith("kvorum"):
+                yield one
+
+
+def test_a_signature_names_nothing_that_only_type_checkers_import():
+    functions = {one for module in public_modules(kvorum) for one in functions_of(module)}
+    assert kvorum.open in functions
+    unreadable = set()
+    for function in functions:
+        try:
+            inspect.signature(function)
+        except NameError:
+            unreadable.add(function.__module__)
+    assert not unreadable, "these modules need `from __future__ import annotations`"
