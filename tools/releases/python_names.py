@@ -16,6 +16,7 @@ import inspect
 import logging
 import re
 import sys
+from annotationlib import Format, get_annotations
 from collections.abc import Collection, Iterable, Iterator
 from functools import cache
 from importlib import import_module
@@ -149,7 +150,7 @@ def _call(path: str, function: Any, *, skipped: int) -> Iterator[str]:
 @cache
 def _members(kind: type) -> set[str]:
     """Only the source of a class shows the attributes that its methods assign."""
-    names = {*vars(kind), *vars(kind).get("__annotations__", ())}
+    names = {*vars(kind), *get_annotations(kind, format=Format.FORWARDREF)}
     for node in ast.walk(_classes(kind.__module__).get(kind.__name__, ast.Pass())):
         match node:
             case ast.Attribute(ast.Name("self"), name, ast.Store()):
