@@ -164,21 +164,17 @@ test-newest:  ## Run all tests with the newest versions of all packages, in a se
 	.venv-newest/bin/python -m pytest $(SERIAL_TEST)
 
 LOWEST := $(VENV)/lowest
-# These tests depend most on other packages. Sessions have asynchronous methods since Django 5.1.
-# An old msgpack accepts one of the damaged values, a timestamp with too many nanoseconds.
+# These tests depend most on other packages.
 # The oldest typer words one error differently. limits 3 has no sliding window counter, and the
 # oldest python-dotenv is refused for .env files.
 LOWEST_TESTS := tests/integrations tests/_tools/console/test_app.py tests/_tools/etcd/server/test_json_api.py \
 	$(patsubst %,tests/_tools/cli/%.py,test_app test_certs test_lock data/test_data nodes/test_node_command) \
 	tests/_tools/importer/test_importing.py tests/client/test_codecs.py tests/client/test_package.py \
 	tests/node/process tests/node/observability/test_admin_port.py tests/patterns/queue/test_queue_schedules.py \
-	--deselect tests/client/test_codecs.py::test_a_value_of_another_type_is_a_decode_error_with_its_key \
 	--deselect 'tests/_tools/importer/test_importing.py::test_gzip_is_unpacked[A=1' \
 	--deselect 'tests/_tools/importer/test_importing.py::test_an_unsupported_format_is_explained[title' \
 	-k 'not (sliding_window- or sliding-window or an_env_file)' \
-	--deselect 'tests/_tools/cli/nodes/test_node_command.py::test_an_invalid_setting_is_explained[unknown-option]' \
-	--deselect tests/integrations/test_django_cache.py::test_sessions \
-	--deselect tests/integrations/test_django_sessions.py::test_a_session_that_was_not_read_is_not_overwritten
+	--deselect 'tests/_tools/cli/nodes/test_node_command.py::test_an_invalid_setting_is_explained[unknown-option]'
 
 # If two bounds contradict each other, uv says so at once, while pip searches for many minutes.
 # Warnings are ignored, because the old packages use deprecated parts of their newest dependencies.

@@ -8,7 +8,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import grpc
 import pytest
 
 from kvorum._base.platform import poller
@@ -344,8 +343,6 @@ print(kv.add("n"))
 @pytest.mark.parametrize("first", ["kvorum", "grpc"])
 def test_started_programs_run_without_the_fork_handlers_of_grpc(cluster: str, first: str) -> None:
     """The handlers abort only some children, but they always replace the threads of the parent."""
-    if first == "grpc" and tuple(map(int, grpc.__version__.split(".")[:2])) < (1, 86):
-        pytest.skip("this version of gRPC enables its handlers when it is imported")
     program = f"""
 import {first}, subprocess, kvorum
 from kvorum._base.platform import forks

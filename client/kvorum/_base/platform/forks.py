@@ -321,5 +321,5 @@ def _keep_beyond_exit() -> None:
 
 if may_fork_unannounced():
     # gRPC's own handlers abort the parent if it forks twice while gRPC runs. gRPC reads this
-    # variable when it is imported, which can be before any store is opened.
+    # variable when it first starts, which can be before any store is opened.
     os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")

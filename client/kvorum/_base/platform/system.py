@@ -273,9 +273,9 @@ def boot_id() -> str:
 # Processes and terminals.
 
 if _FULL_SYNC is not None:
-    # On macOS, `subprocess` uses fork instead of vfork, which runs the fork handlers of gRPC. In
-    # newer versions of grpcio, they can crash the child before it starts its program. kvorum does
-    # not need them. gRPC can read this variable when it is imported, before any store is opened.
+    # On macOS, `subprocess` uses fork instead of vfork, which runs the fork handlers of gRPC. They
+    # can crash the child before it starts its program. kvorum does not need them. Another library
+    # can start gRPC before any store is opened.
     os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
 
