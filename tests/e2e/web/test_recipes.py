@@ -122,7 +122,7 @@ with patch("mysite.throttles.api_settings.NUM_PROXIES", 1):
 
 for _ in range(2):
     assert [ask(throttle_classes=[UserRateThrottle]).status_code for _ in "12"] == [200, 429]
-    cache.delete("throttle_user_42")
+    cache.delete("throttle_user_pk_42")
 
 call_command("migrate", verbosity=0)
 (browser := Client()).force_login(User.objects.create_user("ann"))
