@@ -10,7 +10,6 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from pathlib import Path
-from types import GenericAlias
 from typing import Any, NoReturn
 
 import pytest
@@ -83,7 +82,7 @@ def test_both_return_the_same(waits: type, blocks: type) -> None:
         expected = inspect.signature(function).return_annotation
         actual = inspect.signature(public(blocks)[name]).return_annotation
         twins: dict[Any, Any] = {**dict(TWINS), Watch[Any]: SyncWatch[Any]}
-        twins |= {"KV": "SyncKV", GenericAlias(Sequence, "KV"): GenericAlias(Sequence, "SyncKV")}
+        twins |= {KV: SyncKV, Sequence[KV]: Sequence[SyncKV]}
         if getattr(expected, "__origin__", None) is AsyncIterator:
             assert actual.__origin__ is Iterator
             assert actual.__args__ == expected.__args__

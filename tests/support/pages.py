@@ -60,9 +60,8 @@ async def main() -> None:
 asyncio.run(main())
 """
     if ".cached(" in program:  # A cached function may use global variables, but none of `main`.
-        main = next(
-            one for one in compile(program, "page", "exec").co_consts if inspect.iscode(one)
-        )
+        codes = filter(inspect.iscode, compile(program, "page", "exec").co_consts)
+        main = next(one for one in codes if one.co_name == "main")
         names = ", ".join(main.co_cellvars or ["kv"])
         program = program.replace(
             "    import kvorum\n", f"    global {names}\n    import kvorum\n", 1

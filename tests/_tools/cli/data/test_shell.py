@@ -55,7 +55,7 @@ def test_commands_share_a_store() -> None:
         ("get nothing", 1, "no key 'nothing'"),
         ("gett k", 2, "No such command 'gett'"),
         ("put k 'x", 2, "No closing quotation: put a text with quotes or spaces into quotes"),
-        ('put k {"name":"bob",}', 2, '{"name":"bob",} is not valid JSON (Expecting property'),
+        ('put k {"name":"bob",}', 2, '{"name":"bob",} is not valid JSON (Illegal trailing'),
         ("put k [1,2,]", 2, "is not valid JSON"),
         ("put k {'name':1}", 2, "is not valid JSON"),
         ('put k {"a":1}}', 2, "text follows after character 7"),
