@@ -41,7 +41,7 @@ with = $(or $(wildcard $(VENV)/.installed-dev),$(VENV)/.installed-$(1))
 
 setup: $(VENV)/.installed-dev  ## Create the complete environment, for all targets
 
-demo: $(call with,node)  ## Import 140,000 records into three nodes, kill the leader, and check that nothing is lost
+demo: $(call with,node)  ## Import 150,000 records into three nodes, kill the leader, and check that nothing is lost
 	$(BIN)/python examples/demo.py
 
 PORT := 8000

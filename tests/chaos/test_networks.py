@@ -224,7 +224,7 @@ async def call() -> AsyncIterator[tuple[Proxies, Caller]]:
                 yield proxies, caller
             finally:
                 process.kill()
-                await process.wait()
+                await process.communicate()
 
 
 @pytest_linux

@@ -49,7 +49,7 @@ async def running(command: str, directory: Path) -> AsyncIterator[asyncio.Stream
         yield process.stdout
     finally:
         os.killpg(process.pid, signal.SIGKILL)
-        await process.wait()
+        await process.communicate()  # `wait` would return while the pipe is still open.
 
 
 async def lines(

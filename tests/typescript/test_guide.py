@@ -42,7 +42,7 @@ async def web_worker(site: Path, cluster: LocalCluster) -> AsyncIterator[str]:
         yield f"http://127.0.0.1:{int(await process.stdout.readline())}"
     finally:
         process.kill()
-        await process.wait()
+        await process.communicate()
 
 
 async def test_each_seat_is_sold_once(site: Path, empty_cluster: LocalCluster) -> None:

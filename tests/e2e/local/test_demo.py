@@ -47,7 +47,7 @@ def test_a_short_demo_passes(tmp_path: Path) -> None:
     assert running.returncode == 0, told
     assert "acknowledged writes lost" in told
     assert re.search(r"with a TTL of 6 s before n\d was killed, and expired after \d+\.\d s", told)
-    assert re.search(r"each reported once +3,787\n", told)
+    assert re.search(r"each reported once +3,792\n", told)
     assert "All checks passed" in told
     assert_nothing_is_left(tmp_path)
 

@@ -153,7 +153,7 @@ async def under_load(kv: KV, cluster: LocalCluster, old_python: str) -> AsyncIte
     finally:
         if process.returncode is None:
             process.kill()
-            await process.wait()
+            await process.communicate()
     assert (process.returncode, workload.failures) == (0, [])
     await assert_found(workload)
 

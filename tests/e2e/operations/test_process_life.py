@@ -267,7 +267,7 @@ async def test_sigterm_ends_a_command_that_is_the_first_process_of_a_container(n
     finally:
         if watch.returncode is None:
             watch.kill()
-            await watch.wait()
+            await watch.communicate()
     assert watch.returncode == 128 + signal.SIGTERM
     assert b"Traceback" not in errors
 

@@ -143,7 +143,7 @@ async def test_its_command_starts_a_node_that_can_be_stopped(
     finally:
         if process.returncode is None:
             process.kill()
-            await process.wait()
+            await process.communicate()
 
 
 @pytest.mark.cluster

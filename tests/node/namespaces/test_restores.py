@@ -4,6 +4,7 @@ import asyncio
 import json
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -116,7 +117,8 @@ async def test_default_becomes_a_namespace_without_what_it_knew_of_its_cluster(
         assert machine.feature_level == levels.BASIC
         assert machine.oldest_revision > began
         for file in (tmp_path / f"n1/states/{group}/0").glob("*.sst"):
-            assert SECRET.encode() not in file.read_bytes()
+            with suppress(FileNotFoundError):  # A compaction has replaced it.
+                assert SECRET.encode() not in file.read_bytes()
         with pytest.raises(NamespaceExists):
             await restore(nodes, parts)
         await check_that_an_empty_heir_repeats_no_revision(nodes[1].node, group)

@@ -311,9 +311,9 @@ async def test_only_get_and_head_of_the_pages_are_answered(port: str) -> None:
     [
         (b"GET /livez HTTP/1.1\r\nX: " + b"x" * MAX_HEADER_BYTES + b"\r\n\r\n", b"431"),
         (b"GET /" + b"x" * (1 << 24) + b" HTTP/1.1\r\n\r\n", b"431"),
-        (b"POST /livez HTTP/1.1\r\nContent-Length: 1000000000\r\n\r\n", b"413"),
-        (b"GET /livez HTTP/1.1\r\nTransfer-Encoding: gzip\r\n\r\n", b"501"),
-        (b"GET /livez HTTP/1.1\r\nContent-Length: x\r\n\r\n", b"400"),
+        (b"POST /livez HTTP/1.1\r\nHost: n1\r\nContent-Length: 1000000000\r\n\r\n", b"413"),
+        (b"GET /livez HTTP/1.1\r\nHost: n1\r\nTransfer-Encoding: gzip\r\n\r\n", b"501"),
+        (b"GET /livez HTTP/1.1\r\nHost: n1\r\nContent-Length: x\r\n\r\n", b"400"),
         (b"\x16\x03\x01\x02\x00\x01\x00\r\n\r\n", b"400"),
         (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", b""),
     ],

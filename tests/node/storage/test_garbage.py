@@ -84,6 +84,7 @@ def test_deleted_rows_can_be_erased_even_if_no_copy_fits(
     state.sync()
     set_free(monkeypatch, 50_000)
     state.reclaim()  # A restore does this for the hashes of tokens.
+    state.close()  # A compaction could delete a file while it is read below.
     secret = Random(50).randbytes(1000)[100:132]
     assert not any(secret in file.read_bytes() for file in tmp_path.glob("*.sst"))
 
