@@ -238,6 +238,18 @@ async def test_a_handler_that_cannot_do_any_job_is_refused(
     assert (await take(queue)).attempt == 1
 
 
+async def test_a_handler_can_name_a_type_that_only_type_checkers_import(memory: KV) -> None:
+    seen = []
+
+    async def handle(job: NotImported[int]) -> None:  # noqa: F821
+        seen.append(job.value)
+
+    queue = Queue(memory, "jobs")
+    await queue.put(1)
+    await queue.run(handle, until_empty=True)
+    assert seen == [1]
+
+
 @pytest.mark.parametrize("jobs", [0, 2], ids=["idle", "busy"])
 def test_an_event_stops_consume(jobs: int) -> None:
     stop = threading.Event()

@@ -7,6 +7,7 @@ its child, and gets another one.
 import asyncio
 import inspect
 import math
+from annotationlib import Format
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
@@ -89,7 +90,11 @@ def _check_handler(handler: Callable[[Any], Any]) -> None:
     if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
         raise InvalidArgument("the handler must not contain yield: a call would not run its code")
     try:
-        inspect.signature(handler, follow_wrapped=False).bind(None)
+        # An annotation can name a type that only type checkers import.
+        signature = inspect.signature(
+            handler, follow_wrapped=False, annotation_format=Format.FORWARDREF
+        )
+        signature.bind(None)
     except TypeError as error:
         raise InvalidArgument(
             f"the handler gets one argument, the job with its `value`: {error}"
