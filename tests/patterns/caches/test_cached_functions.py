@@ -385,3 +385,18 @@ async def test_a_function_that_is_not_async_gets_an_error(memory: KV) -> None:
         with pytest.raises(InvalidArgument, match=r"returned int, .* needs an async function"):
             await computing
     assert not (await memory.list()).entries  # the lease was released
+
+
+async def test_a_variable_that_the_compiler_adds_needs_no_ignore(memory: KV) -> None:
+    cache = Cache(memory, "compiler", ttl=60)
+    source = """
+class Report:
+    @cache.cached(ignore=["self"])
+    async def total(self) -> int:
+        class Row:
+            if True:
+                amount: int
+        return 1
+"""
+    exec(source, names := {"cache": cache, "__name__": __name__})
+    assert await names["Report"]().total() == 1

@@ -24,6 +24,9 @@ from typing import Any, Final
 
 _UNBOUND: Final = object()
 
+_OF_THE_COMPILER: Final = ("__class__", "__conditional_annotations__")
+"""The variables that a method gets for `super()`, and for the annotations of a class in it."""
+
 _latest: Final[dict[str, Definition]] = {}
 """The last function that has taken each name. It stays, because its entries outlive it."""
 
@@ -75,8 +78,8 @@ class Definition:
                 value = _UNBOUND
                 with suppress(ValueError):  # The enclosing function assigns the variable later.
                     value = cell.cell_contents
-                # A recursive function sees its own name, and `super()` its class.
-                is_own = name == "__class__" or (name == layer.__name__ and value is _UNBOUND)
+                # A recursive function sees its own name.
+                is_own = name in _OF_THE_COMPILER or (name == layer.__name__ and value is _UNBOUND)
                 if not is_own and not any(value is one for one in self._layers):
                     yield name, value
 
