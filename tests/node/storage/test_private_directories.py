@@ -8,6 +8,7 @@ import pytest
 
 import kvorum
 from tests.support.command_line import kvorum as run
+from tests.support.platforms import needs_unix
 
 
 @pytest.fixture(autouse=True)
@@ -18,6 +19,7 @@ def _usual_umask() -> Iterator[None]:
 
 
 @pytest.mark.slow
+@needs_unix("modes of directories")
 def test_each_way_to_create_a_directory(tmp_path: Path) -> None:
     (tmp_path / "shared").mkdir(0o750)
     for name in ("parent/opened", "shared"):
