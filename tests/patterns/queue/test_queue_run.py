@@ -241,7 +241,7 @@ async def test_a_handler_that_cannot_do_any_job_is_refused(
 async def test_a_handler_can_name_a_type_that_only_type_checkers_import(memory: KV) -> None:
     seen = []
 
-    async def handle(job: NotImported[int]) -> None:  # noqa: F821
+    async def handle(job: NotImported[int]) -> None:  # noqa: F821 - like such an import
         seen.append(job.value)
 
     queue = Queue(memory, "jobs")
