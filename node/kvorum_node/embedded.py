@@ -22,6 +22,7 @@ from kvorum._base.protocol.namespaces import group_reference
 from kvorum.errors import Closed, DataDirectoryMismatch, KvorumError, StorageError
 from kvorum_node.group.snapshots.export import refuse_incomplete
 from kvorum_node.group.timing import Timing
+from kvorum_node.machine import levels
 from kvorum_node.namespaces.view import not_found
 from kvorum_node.node import Node
 from kvorum_node.observability.clocks import ClockWarning
@@ -157,6 +158,7 @@ class EmbeddedNode(EmbeddedGroup):
                 log_max_bytes=_LOG_MAX_BYTES,
                 history_seconds=history_seconds,
                 bounds=Bounds(min_free_bytes=MIN_FREE_BYTES),
+                max_feature_level=levels.OLDEST,  # See Group.allows.
                 environment=Environment(wall_ms=wall_clock.read_ms),
             )
             _refuse_members(node, alone)

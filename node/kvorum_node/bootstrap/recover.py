@@ -40,8 +40,8 @@ from kvorum.errors import KvorumError
 from kvorum_node.bootstrap.survivors import Replicas, best_replicas, copy_replica, stored_replicas
 from kvorum_node.group.snapshots.reconciliation import reconcile
 from kvorum_node.group.snapshots.revisions import skip_used_revisions
-from kvorum_node.machine import Machine
-from kvorum_node.machine.commands import FORMAT
+from kvorum_node.machine import Machine, levels
+from kvorum_node.machine.commands import format_at
 from kvorum_node.namespaces.recovery import name_heir
 from kvorum_node.namespaces.view import View
 from kvorum_node.raft.configuration import Configuration
@@ -236,7 +236,8 @@ def _lead_alone(
         command = SetCatalogue(
             previous_version=before.version, catalogue=namespace_map.SerializeToString()
         )
-        commands = CommandBatch(format=FORMAT, commands=[Command(set_catalogue=command)])
+        commands = CommandBatch(format=format_at(levels.OLDEST))
+        commands.commands.append(Command(set_catalogue=command))
         commit = Index(survivor.last.index + 2)
         entries.append(Entry(commit, term, EntryKind.COMMANDS, commands.SerializeToString()))
     batch = Batch()

@@ -5,7 +5,6 @@ from typing import Final
 
 from kvorum.errors import Overloaded
 from kvorum_node.group.group import Group
-from kvorum_node.machine.commands import FORMAT
 from kvorumpb.v1.access_pb2 import AccessRules
 from kvorumpb.v1.command_pb2 import Command, CommandBatch, SetAccess
 
@@ -27,7 +26,7 @@ async def update_rules(
         if changed.version == rules.version:
             return
         command = SetAccess(previous_version=rules.version, rules=changed.SerializeToString())
-        batch = CommandBatch(format=FORMAT, commands=[Command(set_access=command)])
+        batch = CommandBatch(commands=[Command(set_access=command)])
         [result] = await group.submit(batch.SerializeToString(), 1, deadline=deadline)
         if result.succeeded:
             return

@@ -16,12 +16,13 @@ from google.protobuf.message import DecodeError
 
 from kvorum import limits
 from kvorum.errors import StorageError
+from kvorum_node.machine import levels
 from kvorum_node.raft.types import Entry
 from kvorum_node.unknown_fields import has_unknown_fields, is_all_known
 from kvorumpb.v1.command_pb2 import CommandBatch
 
-FORMAT: Final = 7
-"""CommandBatch.format of new entries. Each format adds commands to the lower ones."""
+FORMAT: Final = 8
+"""The highest CommandBatch.format. Each format adds commands to the lower ones."""
 
 UNDERSTOOD: Final = range(1, FORMAT + 1)
 """The formats that this version can read."""
@@ -35,6 +36,11 @@ class UnknownCommand(StorageError):
 
 class UnknownInstruction(Exception):
     """Raised instead of running a command, operation, check or algorithm that is unknown."""
+
+
+def format_at(feature_level: int) -> int:
+    """The format of a new entry, which each member of a cluster with this level can read."""
+    return FORMAT if feature_level >= levels.STREAMS else 7
 
 
 def decode_batch(entry: Entry) -> CommandBatch:

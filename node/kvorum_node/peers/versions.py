@@ -10,7 +10,7 @@ from kvorum_node.peers.security import PeerSecurity
 from kvorum_node.raft.types import NodeId, node_name
 from kvorumpb.v1.raft_pb2 import PeerHello
 
-OLDEST_PEER: Final = "0.12.0"
+OLDEST_PEER: Final = "0.13.0"
 """The previous release."""
 
 

@@ -14,14 +14,14 @@ import grpc.aio
 import pytest
 
 import kvorum
-from kvorum import KV, InvalidArgument
+from kvorum import KV
 from kvorum._tools.admin.cluster import ClusterAdmin
 from kvorum._tools.local_cluster.cluster import LocalCluster
 from kvorum._tools.local_cluster.rolling_restart import wait_until_ready
-from kvorum.patterns import Collection, Index, RateLimiter
+from kvorum.patterns import RateLimiter
 from kvorum_node.bootstrap.joining import CannotJoin, first_identity
 from kvorum_node.config import NodeConfig
-from kvorumpb.v1.kv_pb2 import IndexSelection, ListRequest, PutRequest
+from kvorumpb.v1.kv_pb2 import PutRequest
 from tests.support.cluster.fleet import running_fleet
 from tests.support.cluster.workload import Workload, assert_found, let_lead
 from tests.support.eventually import DEADLINE_SECONDS, eventually
@@ -215,35 +215,6 @@ async def test_old_and_new_nodes_forward_to_each_other(
 
 
 @pytest.mark.timeout(300)
-async def test_an_old_node_refuses_the_search_of_a_new_client(
-    empty_cluster: LocalCluster, tmp_path: Path
-) -> None:
-    cluster = empty_cluster
-    await start_old(cluster, "0.12.0", tmp_path)
-    async with kvorum.open(cluster.target, timeout=DEADLINE_SECONDS) as kv:
-        users = Collection(kv, "user", indexes={"city": Index("city")})
-        await users.put(1, {"city": "Rome"})
-        for read in (partial(users.find, "city", "Rome"), users.count):
-            with pytest.raises(InvalidArgument, match="upgrade all nodes first"):
-                await read()
-        await kv.namespaces.create("spread", partitions=3, replicas=1)
-        await cluster.restart("n1")
-        await kv.namespace("spread").list()
-
-    refusals = 0
-    async with WireClient(cluster.node("n1").address) as new:  # It passes some reads on.
-        for number in range(3):
-            index = IndexSelection(index="i", companion_key=b"c")
-            try:
-                page = await new.kv(ListRequest(namespace=f"spread/{number}", index=index))
-            except grpc.aio.AioRpcError as error:
-                refusals += "a field that this version does not know" in str(error.details())
-            else:
-                assert page.companion.key == b"c"
-    assert refusals
-
-
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("version", ["0.2.0-dev", VERSIONS[VERSIONS.index(PREVIOUS) - 1]])
 async def test_an_older_cluster_must_stop_for_its_upgrade(
     empty_cluster: LocalCluster, tmp_path: Path, version: str
@@ -264,7 +235,7 @@ async def test_an_older_cluster_must_stop_for_its_upgrade(
         cluster.kill("n3")
         cluster._spawn("n3")
         await eventually(
-            lambda: "Upgrade all nodes to 0.12.0 first" in "".join(cluster.log_tail("n3", 100)),
+            lambda: f"all nodes to {PREVIOUS} first" in "".join(cluster.log_tail("n3", 100)),
             pause_seconds=0.05,
         )
         await put("meanwhile")

@@ -39,7 +39,8 @@ async def lead(group: NodeGroup, number: int) -> Member:
 async def test_the_level_rises_when_every_member_allows_it() -> None:
     async with NodeGroup(3, reports={1: NEWEST, 2: OLD, 3: HELD}) as group:
         leader = await lead(group, 1)
-        level, held = leader.node.replica.feature_level, "n3 has the setting max_feature_level = 8"
+        level = leader.node.replica.feature_level
+        held = f"n3 has the setting max_feature_level = {HELD.allowed}"
         await eventually(lambda: level.obstacles() == ["n2 needs an update", held])
 
         await restart(group[2])
@@ -105,9 +106,11 @@ async def test_data_of_a_higher_level_is_refused(
 ) -> None:
     store = await EmbeddedNode.open(tmp_path)
     level = store._node.replica.feature_level
-    await eventually(lambda: level.current == NEXT)
+    await eventually(lambda: level.current == levels.OLDEST)
+    level.own = level._reports[store._node.id] = NEWEST
+    await level.run()
     await store.close()
 
     monkeypatch.setattr(levels, "SUPPORTED", OLD.supported)
-    with pytest.raises(DataDirectoryMismatch, match=r"has feature level \d, .* supports up to 8"):
+    with pytest.raises(DataDirectoryMismatch, match=r"has feature level 10, .* supports up to 9"):
         await EmbeddedNode.open(tmp_path)

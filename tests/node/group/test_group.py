@@ -18,7 +18,8 @@ from kvorum.errors import (
 )
 from kvorum_node.group.members import ChangeOfMembers
 from kvorum_node.group.submissions import Write
-from kvorum_node.machine import FORMAT
+from kvorum_node.machine import levels
+from kvorum_node.machine.commands import format_at
 from kvorum_node.raft.configuration import Configuration, Remove
 from kvorum_node.raft.messages import (
     AppendEntries,
@@ -237,7 +238,8 @@ async def test_an_entry_carries_the_leaders_time_and_the_format() -> None:
         [entry] = sent.entries
         batch = CommandBatch.FromString(entry.data)
         assert entry.kind is EntryKind.COMMANDS
-        assert (batch.format, batch.log_time_ms, len(batch.commands)) == (FORMAT, 123_456, 1)
+        assert batch.format == format_at(levels.OLDEST) == 7  # The previous release can read it.
+        assert (batch.log_time_ms, len(batch.commands)) == (123_456, 1)
 
 
 async def test_entries_stop_growing_at_their_limit() -> None:

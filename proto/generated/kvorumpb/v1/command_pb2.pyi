@@ -38,8 +38,7 @@ class CommandBatch(_message.Message):
     LOG_TIME_MS_FIELD_NUMBER: _builtins.int
     COMMANDS_FIELD_NUMBER: _builtins.int
     format: _builtins.int
-    """The version of the command set: 7 for Command.short_searches, 6 for the fields of feature level
-    6, 5 for SetCatalogue, 4 for SetFeatureLevel, 3 for SetAccess, otherwise 2. Everything in a
+    """The version of the command set: 8 from feature level 9 on, and otherwise 7. Everything in a
     lower format has the same meaning in a higher one. A node that reads a higher format, or a
     field that it does not know, stops with a message. If it skipped the entry, its state would
     differ from that of the other nodes.
