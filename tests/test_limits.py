@@ -406,6 +406,9 @@ ELSEWHERE: Final = {
     "MAX_SNAPSHOTS_BEING_SAVED": (
         "tests.node.group.test_snapshot_export.test_the_number_of_concurrent_exports_is_limited"
     ),
+    "MAX_LIST_BYTES": (
+        "tests.client.test_whole_lists.test_only_a_scan_goes_beyond_the_memory_limit"
+    ),
     "MAX_PAGE_BYTES": (
         "tests.node.machine.test_listing.test_a_record_larger_than_a_page_is_a_page_alone"
     ),

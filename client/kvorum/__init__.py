@@ -80,7 +80,7 @@ if TYPE_CHECKING:
     from kvorum._base.security import TLS
     from kvorum.atomic import Atomic, AtomicResult, SyncAtomic
     from kvorum.codecs import Codec
-    from kvorum.entry import Entry, IndexEntry, Page
+    from kvorum.entry import Entry, IndexEntry, Page, UpTo
     from kvorum.kv import KV
     from kvorum.leases import KeyLease, LeaseInfo, Leases, SyncKeyLease, SyncLeases
     from kvorum.model import RateLimit, RateLimitResult, RateLimitState, Size, Sum, Touches, Usage
@@ -180,6 +180,7 @@ __all__ = [
     "Unavailable",
     "UniqueViolation",
     "UnknownFlag",
+    "UpTo",
     "Usage",
     "Watch",
     "__version__",
@@ -193,7 +194,7 @@ __all__ = [
 _LAZY_NAMES = {
     ".atomic": ("Atomic", "AtomicResult", "SyncAtomic"),
     ".codecs": ("Codec",),
-    ".entry": ("Entry", "IndexEntry", "Page"),
+    ".entry": ("Entry", "IndexEntry", "Page", "UpTo"),
     ".kv": ("KV",),
     ".leases": ("KeyLease", "LeaseInfo", "Leases", "SyncKeyLease", "SyncLeases"),
     ".model": ("RateLimit", "RateLimitResult", "RateLimitState", "Size", "Sum", "Touches", "Usage"),

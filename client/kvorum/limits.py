@@ -57,10 +57,14 @@ MAX_READING_TRANSACTIONS: Final = 4
 further one reserves the size of the records that it reads."""
 
 # Lists.
+MAX_LIST_BYTES: Final = 256 * MIB
+"""For the entries that one call returns, with 500 bytes of overhead for each. `scan` has no
+limit."""
 MAX_PAGE_RECORDS: Final = 10_000
+"""For the `limit` of a list, and for one message."""
 MAX_PAGE_BYTES: Final = 4 * MIB
-"""For the complete message: gRPC clients receive up to 4 MiB by default. A single record can be
-larger, and is then the only one in its page."""
+"""For one message of a list: gRPC clients receive up to 4 MiB by default. A single record can be
+larger, and is then the only one in its message. The client reads as many messages as it needs."""
 DEFAULT_PAGE_RECORDS: Final = 1_000
 MAX_LONG_LISTS: Final = 4
 """How many lists that count by index a node runs at a time. Further ones are refused. It also runs

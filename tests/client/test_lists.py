@@ -224,7 +224,9 @@ async def test_a_list_without_a_limit_is_complete_or_raises() -> None:
         for way in ways:
             assert len(await way(kv)) == limits.MAX_PAGE_RECORDS
         await kv.put("k", 1)
-        for way in ways:
+        for way in ways[:2]:
+            assert len(await way(kv)) == limits.MAX_PAGE_RECORDS + 1
+        for way in ways[2:]:
             with pytest.raises(kvorum.LimitExceeded, match="scan") as raised:
                 await way(kv)
             assert not raised.value.maybe_applied
@@ -242,8 +244,7 @@ async def test_only_a_limit_or_a_cursor_asks_for_a_page(way: Any) -> None:
         assert (len(first), len(await way(kv, cursor=first.cursor))) == (100, 100)
         assert len(await way(kv)) == 250
         await batch_put(kv, dict.fromkeys(("k1", "k2"), bytes(3 * limits.MIB)), type="bytes")
-        with pytest.raises(kvorum.LimitExceeded, match="4 MiB"):
-            await way(kv, type="bytes")
+        assert len(await way(kv, type="bytes")) == 250
 
 
 async def test_a_prefix_with_a_range_selects_their_intersection(store: KV) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum import Transaction
+from kvorum import IndexEntry, Transaction
 from kvorum.patterns import Cache, Collection, Counter, Index, Unique
 from tests.support.client.transaction_vectors import TRANSACTIONS, record_calls, stored
 from tests.support.node.secured import SecuredNode
@@ -227,3 +227,34 @@ async def test_keep_ttl_keeps_that_of_an_earlier_write(example: Path, node: Secu
             for one in (write, later):
                 await ts(f"kv.atomic().{one}.commit()", key="b")
             assert await kv.ttl("a") == pytest.approx(await kv.ttl("b"), abs=400), (write, later)
+
+
+async def test_lists_are_whole_at_one_revision(example: Path, node: SecuredNode) -> None:
+    """The last key is deleted after the first message of each list, and then written again."""
+    run = """(async () => {
+        const { list } = Object.getPrototypeOf(kv), sizes = [];
+        const { outsideTransaction } = await import("../beside.js");
+        kv.list = async function (request, ...rest) {
+            if (request?.pageToken) await outsideTransaction(() => kv.delete("k:5"));
+            return list.call(this, request, ...rest);
+        };
+        const byIndex = { index: { index: "i" }, pageSize: 6 };
+        const indexEntries = [{ index: "i", value: Buffer.from("a") }];
+        const put = { key: Buffer.from("k:5"), value: Buffer.from("1"), indexEntries };
+        for (const read of [
+            async () => (await kv.list({ prefix: "k:" })).entries,
+            async () => (await kv.list({ prefix: "k:", limit: 4 })).entries,
+            async () => (await kv.transaction((txn) => txn.list({ prefix: "k:" }))).entries,
+            async () => (await kv.listWhole(byIndex)).indexValues,
+            () => Array.fromAsync(kv.scan({ prefix: "k:" })),
+        ]) {
+            await kv.txn({ operations: [{ put }] });
+            sizes.push((await read()).length);
+        }
+        delete kv.list;
+        return sizes;
+    })()"""
+    async with both(example, node) as (kv, ts):
+        for number in range(5):
+            await kv.put(f"k:{number}", "a" * 1_500_000, index_entries=[IndexEntry("i", "a")])
+        assert await ts(run) == [6, 4, 6, 6, 5]

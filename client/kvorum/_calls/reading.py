@@ -17,6 +17,7 @@ from kvorum._calls.arguments import (
     WatchOptions,
     check_consistency,
     check_count,
+    check_limit,
     check_past_revision,
     check_progress_interval,
     check_revision,
@@ -26,7 +27,7 @@ from kvorum._calls.arguments import (
 )
 from kvorum._calls.beside import refuse_in_body
 from kvorum._calls.leases import seconds_left
-from kvorum._calls.pages import list_call, pages_ahead, paging, too_long
+from kvorum._calls.pages import list_call, pages_ahead, paging, read_list
 from kvorum._calls.ranges import encode_range, note_empty
 from kvorum._transport.namespace import NamespaceBackend
 from kvorum.codecs import (
@@ -41,7 +42,7 @@ from kvorum.codecs import (
     encode_bound,
     encode_key,
 )
-from kvorum.entry import Entry, Page
+from kvorum.entry import Entry, Page, UpTo
 from kvorum.model import Touches
 from kvorum.watching import Watch
 from kvorumpb.v1.kv_pb2 import Call, ListResponse, Reply
@@ -309,34 +310,35 @@ class Reader:
         `end` (excluded). With `index`, it selects and orders the entries by their values in this
         index: those with exactly this `value`, or those with the prefix and in the range.
 
-        Without `limit` and `cursor`, the result has all entries. Otherwise it is one page. A page
-        can have fewer entries than `limit`, because it has at most `limits.MAX_PAGE_BYTES`.
-        Only `complete` says whether it is the last page. Each page reads the newest data. A key
-        that exists all the time is in exactly one page, unless its value in the `index` changes.
+        Without `limit` and `cursor`, the result has all entries. Otherwise it is one page, which
+        has `limit` entries unless it is the last one. The result shows one revision, even if it
+        needs several round trips. Each page reads the newest data. A key that exists all the time
+        is in exactly one page, unless its value in the `index` changes.
 
         Args:
             distinct: with `index`, return and count a record only at the first of its selected
                 values. Otherwise it appears once for each of them.
-            limit: the size of a page. With only a `cursor`, it is 100.
+            limit: the size of a page. With only a `cursor`, it is 100. With `UpTo(n)`, a page of
+                large values ends earlier.
             cursor: the cursor of the previous page, or None for the first page. Repeat the
                 selection, `reverse` and `snapshot`.
             reverse: begin with the last entry.
             keys_only: leave out values and metadata.
             count: also count all selected entries. The store reads only their keys. With `index`,
                 it reads each entry, and works on a few such lists at a time.
-            revision: as in `get`. Not with `index`.
+            revision: as in `get`. With `index`, it needs a `cursor`, and no `count`.
             snapshot: read all pages at the revision and time of the first page. Not with `index`.
             consistency: as in `get`, for each page separately.
             max_staleness: as in `get`.
 
         Raises:
-            LimitExceeded: there is no `limit` or `cursor`, and the entries exceed the largest page.
+            LimitExceeded: the entries exceed `limits.MAX_LIST_BYTES`. `scan` has no such limit.
             InvalidCursor: the cursor was altered, or belongs to another list.
             Compacted: the revision is no longer in the history.
             FutureRevision: the store has not reached the revision.
         """
         codec = self._codec_for(type)
-        size, cursor, must_be_complete = paging(limit, cursor)
+        size, cursor, _ = paging(limit, cursor)
         call = list_call(
             prefix,
             start=start,
@@ -353,10 +355,7 @@ class Reader:
             snapshot=snapshot,
         )
         set_consistency(call.list, self._consistency_for(consistency), max_staleness)
-        reply = await self._send(call, self._seconds(timeout))
-        found = reply.list
-        if must_be_complete and found.next_page_token:
-            raise too_long("use scan() for all entries, or pass a limit for one page or the count")
+        found = await read_list(self._send, call, size, self._seconds(timeout))
         if prefix and not (found.records or found.next_page_token or cursor or index):
             note_empty(encode_range(prefix, None, None))
         return decode_page(found, codec, keys_only=keys_only)
@@ -648,4 +647,5 @@ def read_pages(
     reader: Reader, prefix: Key, *, page_size: int, **selection: Any
 ) -> AsyncGenerator[Page[Any]]:
     """Read all pages of a list."""
-    return pages_ahead(lambda at: reader.list(prefix, limit=page_size, cursor=at, **selection))
+    limit = UpTo(check_limit(page_size))
+    return pages_ahead(lambda at: reader.list(prefix, limit=limit, cursor=at, **selection))

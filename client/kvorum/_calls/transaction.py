@@ -10,7 +10,7 @@ from kvorum._calls import operations
 from kvorum._calls.arguments import RangeOptions, check_cursor
 from kvorum._calls.indexed_keys import NO_COLLECTIONS, IndexedKeys
 from kvorum._calls.optimistic import Attempt, RetryLoop
-from kvorum._calls.pages import paging, too_long
+from kvorum._calls.pages import paging
 from kvorum._calls.ranges import encode_listed, note_empty
 from kvorum.codecs import Codec, Key, Typed, ValueType, codec_of, decode_entry, encode_key
 from kvorum.durations import Duration
@@ -106,10 +106,8 @@ class Transaction:
         transaction has written a key in it.
         """
         selected, codec = encode_listed(prefix, start, end), self._codec_for(type)
-        size, cursor, must_be_complete = paging(limit, cursor)
+        size, cursor, _ = paging(limit, cursor)
         page = await self._attempt.list(selected, size, check_cursor(cursor))
-        if must_be_complete and page.next_page_token:
-            raise too_long("pass a limit and the cursor of each page, or scan() before the body")
         if not (page.records or page.next_page_token or cursor):
             note_empty(selected)
         return Page(

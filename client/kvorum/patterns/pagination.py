@@ -42,7 +42,7 @@ class Paginator(Generic[T]):
     mode, raises `InvalidCursor`.
 
     Cost: one round trip for each page, including values. All pages of a list are equally fast.
-    Limits: 10,000 entries or 4 MiB per page. A page of large values can be shorter.
+    Limits: 10,000 entries and `limits.MAX_LIST_BYTES` per page. Only the last page is shorter.
     """
 
     @overload

@@ -3,7 +3,7 @@
 from kvorum._base.platform.clocks import monotonic
 from kvorum._base.platform.pipes import writing_output
 from kvorum._base.threads.together import stay_alone
-from kvorum._calls.pages import paging, too_long
+from kvorum._calls.pages import ENTRY_BYTES, paging, too_large, too_long
 from kvorum._calls.preparation import prepare_at_opening
 from kvorum._calls.target import Cluster, Directory, Memory, parse_target, split_namespace
 from kvorum.codecs.annotations import types_at
@@ -11,6 +11,7 @@ from kvorum.codecs.equality import differences, field_names
 from kvorum.toolkit._partitions import with_precondition
 
 __all__ = [
+    "ENTRY_BYTES",
     "Cluster",
     "Directory",
     "Memory",
@@ -22,6 +23,7 @@ __all__ = [
     "prepare_at_opening",
     "split_namespace",
     "stay_alone",
+    "too_large",
     "too_long",
     "types_at",
     "with_precondition",

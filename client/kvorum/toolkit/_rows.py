@@ -4,10 +4,10 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
 from typing import Any
 
 from kvorum import codecs
-from kvorum._calls.arguments import set_consistency
-from kvorum._calls.pages import list_call, pages_ahead
+from kvorum._calls.arguments import check_limit, set_consistency
+from kvorum._calls.pages import list_call, pages_ahead, read_list
 from kvorum.codecs import Codec, Names, decode_entry
-from kvorum.entry import Entry, Page
+from kvorum.entry import Entry, Page, UpTo
 from kvorum.errors import InvalidArgument
 from kvorum.kv import KV
 from kvorumpb.v1.kv_pb2 import ListResponse
@@ -61,7 +61,7 @@ async def read_rows(
     witnesses: Iterable[dict[str, Any]] = (),
     **options: Any,
 ) -> Rows:
-    """Like `KV.list` for one page. kv.proto describes the further arguments."""
+    """Like `KV.list`. kv.proto describes the further arguments."""
     call = list_call(**options)
     request = call.list
     if companion is not None:
@@ -70,7 +70,7 @@ async def read_rows(
         request.witnesses.append(list_call(limit=1, **selection).list.index)
     set_consistency(request, kv._consistency, None)  # noqa: SLF001 - only patterns need this
     try:
-        response = (await kv._send(call, kv._seconds(timeout))).list  # noqa: SLF001 - as above
+        response = await read_list(kv._send, call, options["limit"], kv._seconds(timeout))  # noqa: SLF001 - as above
     except InvalidArgument as error:
         if "a field that this version does not know" in error.message:
             raise InvalidArgument(_OLD_NODE) from error
@@ -82,4 +82,5 @@ async def read_rows(
 
 def scan_rows(kv: KV, timeout: float | None, **options: Any) -> AsyncGenerator[Rows]:
     """Like `KV.scan`, but yield the pages. `timeout` applies to each of them."""
+    options["limit"] = UpTo(check_limit(options["limit"]))
     return pages_ahead(lambda cursor: read_rows(kv, timeout, cursor=cursor, **options))

@@ -32,7 +32,6 @@ import {
   type Paging,
   paging,
   prefixRange,
-  tooLong,
   utf8,
   type ValueType,
   valueType,
@@ -58,10 +57,11 @@ import { Namespace } from "./namespace.js";
 import { complete, type Options } from "./options.js";
 import { keyOfPrefix, keyOfRange, partitionOf, partitionOfAll } from "./partitions.js";
 import { REPEATED } from "./session.js";
-import { sleep } from "./timers.js";
+import { performance, sleep } from "./timers.js";
 import { traced } from "./tracing.js";
 import { DEFAULT_ATTEMPTS, Transaction, untilCommitted } from "./transaction.js";
 import { Watch, type WatchOptions } from "./watch.js";
+import { type Request, readList } from "./whole-list.js";
 
 /** Forbids fields that the message lacks. TypeScript itself does this only in object literals. */
 type Known<T, Message> = T extends Buffer | string | number | bigint | boolean | undefined
@@ -103,7 +103,7 @@ const PATTERN = options({ allowEviction: boolean });
 type GetOptions = OptionsOf<typeof GET>;
 type PutOptions = Expiry & GetOptions;
 export type Condition = OptionsOf<typeof CONDITION>;
-/** The last page has an empty cursor. Other pages can be shorter than their limit too. */
+/** The last page has an empty cursor. All other pages have `limit` entries. */
 export type Page<T> = { entries: Entry<T>[]; cursor: string };
 /** One of the fields is required, because `list({})` is a ListRequest. */
 export type ListOptions = OptionsOf<typeof LIST> &
@@ -278,7 +278,7 @@ export class Kvorum {
 
   /** Returns the entries with the prefix, or a page of them, in the order of their keys. */
   list<T = unknown>(options?: ListOptions): Promise<Page<T>>;
-  /** Sends a ListRequest of the protocol, whose keys and values are bytes. */
+  /** Sends one ListRequest of the protocol, whose keys and values are bytes. */
   list<T extends DeepPartial<ListRequest>>(
     fields: T & Known<T, ListRequest>,
     options?: CallOptions,
@@ -294,9 +294,19 @@ export class Kvorum {
     }
     const { prefix = "", timeoutMs, signal, ...others } = LIST(given, further as never);
     const { page, isWhole } = paging(others);
-    const found = await this.list({ prefix: utf8(prefix), ...page }, { timeoutMs, signal });
-    if (isWhole && found.nextPageToken) throw tooLong();
+    const request = { prefix: utf8(prefix), ...page, pageSize: isWhole ? Infinity : page.pageSize };
+    const found = await this.within({ timeoutMs, signal }).listWhole(request);
     return { entries: found.records.map(entryOf), cursor: found.nextPageToken };
+  }
+
+  /** Only for patterns: returns `pageSize` records or all, in any number of messages. */
+  listWhole(request: Request): Promise<ListResponse> {
+    const end = performance.now() + this.timeoutMs;
+    const reader = (kv: Kvorum) => (one: Request) => kv.list(one as ListRequest);
+    return readList(request, reader(this), () => {
+      if (this.limits?.end !== undefined) return reader(this);
+      return reader(this.within({ timeoutMs: Math.max(Math.ceil(end - performance.now()), 1) }));
+    });
   }
 
   /**
@@ -304,12 +314,13 @@ export class Kvorum {
    * other, so it can see the changes that are made meanwhile. `timeoutMs` applies to each page.
    */
   async *scan<T = unknown>(given?: OptionsOf<typeof SCAN>): AsyncGenerator<Entry<T>, void> {
-    const fields = { ...SCAN(given), limit: SCAN_PAGE_SIZE, cursor: "" };
+    const { prefix = "", reverse = false, ...limits } = SCAN(given);
+    const request = { prefix: utf8(prefix), reverse, pageSize: SCAN_PAGE_SIZE, pageToken: "" };
     do {
-      const page = await this.list<T>(fields);
-      yield* page.entries;
-      fields.cursor = page.cursor;
-    } while (fields.cursor);
+      const page = await this.list(request, limits);
+      yield* page.records.map(entryOf<T>);
+      request.pageToken = page.nextPageToken;
+    } while (request.pageToken);
   }
 
   /** The same as `get` with a text key. */

@@ -12,7 +12,6 @@ import {
   PAGING,
   paging,
   prefixRange,
-  tooLong,
   utf8,
   type ValueType,
   valueType,
@@ -24,7 +23,9 @@ import {
   type Operation,
   Record as StoredRecord,
 } from "./generated/kvorumpb/v1/command.js";
+import type { ListRequest } from "./generated/kvorumpb/v1/kv.js";
 import { keyOfRange, partitionOf, textOf } from "./partitions.js";
+import { fill, Instant, type Request } from "./whole-list.js";
 
 const GET = options({ type: valueType });
 const LIST = options({
@@ -44,10 +45,8 @@ export class Transaction extends Change {
   private readonly records = new Map<string, Promise<StoredRecord | undefined>>();
   private first?: Promise<Times>;
   private partition?: number;
-  /** The revision of the reads was the newest one up to this time. Expiry is decided by it. */
-  private confirmedMs = 0;
-  /** `confirmedMs` must not pass the first read, or the expiry of a record that the body has seen. */
-  private latestMs = 0;
+  /** Set by the first read. */
+  private instant!: Instant;
   /** Set if the revision of the reads has left the history. */
   private lost?: KvorumError;
 
@@ -84,7 +83,7 @@ export class Transaction extends Change {
     if (written) throw new TypeError(`"${key}" cannot be read after add: read it before`);
     const read = async () => {
       const { record } = await this.ask(key, key, (revision) => this.kv.read({ key, revision }));
-      const found = record && this.shows(record) ? record : undefined;
+      const found = record && this.instant.shows(record) ? record : undefined;
       this.checks.push({ key, revision: found?.revision ?? 0n });
       return found;
     };
@@ -101,16 +100,19 @@ export class Transaction extends Change {
       if (typeof key !== "string" || !key.startsWith(textOf(range.start))) continue;
       throw new TypeError(`the transaction has written a key with "${given.prefix}": list before`);
     }
-    const { records, nextPageToken: cursor } = await this.ask(
-      range.start,
-      keyOfRange(range),
-      (revision) => this.kv.list({ range, revision, ...page }),
-    );
-    if (isWhole && cursor) throw tooLong();
+    const request = { range, ...page };
+    const read = (one: Request) =>
+      this.ask(range.start, keyOfRange(range), (revision) =>
+        this.kv.list({ ...one, revision } as ListRequest),
+      );
+    const found = await read(request);
+    found.records = found.records.filter((one) => this.instant.shows(one));
+    await fill(read, isWhole ? { ...request, pageSize: Infinity } : request, found, this.instant);
+    const { records, nextPageToken: cursor } = found;
     const last = cursor && records.at(-1)?.key;
     const end = last ? Buffer.concat([last, Buffer.of(0)]) : range.end;
     this.checks.push({ range: { ...range, end }, unchangedSince: (await this.first!).revision });
-    return { entries: records.filter((one) => this.shows(one)).map(entryOf<T>), cursor };
+    return { entries: records.map(entryOf<T>), cursor };
   }
 
   protected mayReplace(later: DeepPartial<Operation>): boolean {
@@ -131,8 +133,7 @@ export class Transaction extends Change {
     }
     if (!this.first) {
       const first = outsideTransaction(() => read(0n)).then((response) => {
-        this.confirmedMs = Number(response.logTimeMs);
-        this.latestMs = Math.max(Number(response.nowMs), this.confirmedMs);
+        this.instant = new Instant(response);
         return response;
       });
       this.first = first;
@@ -144,18 +145,8 @@ export class Transaction extends Change {
     const response = await outsideTransaction(() => read(revision)).catch((error) => {
       throw hasReason(error, "COMPACTED") ? (this.lost = conflict(`${key}`)) : error;
     });
-    this.confirmedMs = Math.max(
-      this.confirmedMs,
-      Math.min(Number(response.logTimeMs), this.latestMs),
-    );
+    this.instant.confirm(response);
     return response;
-  }
-
-  /** A read at a revision also returns the records that have expired since. */
-  private shows({ expireTimeMs }: StoredRecord): boolean {
-    if (expireTimeMs <= this.confirmedMs) return !expireTimeMs;
-    if (expireTimeMs <= this.latestMs) this.latestMs = Number(expireTimeMs) - 1;
-    return true;
   }
 }
 

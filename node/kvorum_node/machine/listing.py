@@ -9,15 +9,17 @@ A listing reads one revision: that of the request, that of the first page of a s
 current one. It can therefore be split into steps, with other entries applied in between. This is
 necessary because `count` reads all keys, and because any number of expired records may have to be
 skipped. An index has no history, so the listing uses an iterator on the entries at its start
-instead. Each record can cost a read from the disk, so a step can end after each one.
+instead. To continue at an earlier revision, it also takes entries from the records that have been
+replaced since. Each record can cost a read from the disk, so a step can end after each one.
 
 A requested revision is read at the log time of its write. All pages of a snapshot use the log time
 of the first page, so that no record expires between two pages.
 """
 
+import heapq
 from collections.abc import Callable, Container, Iterator
 from functools import partial
-from itertools import chain, islice
+from itertools import chain, groupby, islice
 from typing import Final, TypeAlias, assert_never
 
 from kvorum import limits
@@ -81,7 +83,13 @@ class Listing:
         self._read_point, last = _begin(request, selection, view)
         self._overdue = () if overdue is None else _overdue_keys(request, selection, overdue)
         index = partial(_Index, view, selection, self._read_point, may_read, request.index.distinct)
-        self._page = index(last) if selection.index else _Keys(selection, self._read_point, last)
+        self._page: _Keys | _Index | _PastIndex
+        if not selection.index:
+            self._page = _Keys(selection, self._read_point, last)
+        elif self._read_point.revision == view.revision:
+            self._page = index(last)
+        else:
+            self._page = _PastIndex(view, index(last), last, request.page_size)
         self._witnesses = [
             _Index(
                 view, select(group, ListRequest(index=one)), self._read_point, may_read, False, None
@@ -250,38 +258,40 @@ class _Index:
         is_distinct: bool,
         last: Position | None,
     ) -> None:
-        self._selection, self._read_point = selection, read_point
+        self.selection, self.read_point = selection, read_point
         self._may_read, self._is_distinct = may_read, is_distinct
-        self._entries = _index_entries(view, selection, last)
+        self.entries = _index_entries(view, selection, last)
         first_expiry = view.tables.expiry.horizon.first_row
         self._may_have_expired = first_expiry < layout.expiry_bound(read_point.log_time_ms + 1)
 
     def rows(self, view: View) -> _Rows:
         """Continue after the last returned row."""
-        read_point = self._read_point
-        for value, key in self._entries:
+        read_point = self.read_point
+        for value, key in self.entries:
             record = history.record_at(view.tables, key, read_point.revision, newest=view.revision)
             if record is None:
                 raise damage_error(
-                    f"an entry of the index {self._selection.index!r} leads to the key"
+                    f"an entry of the index {self.selection.index!r} leads to the key"
                     f" {key[:48]!r}, which has no record: the disk has altered it; {REPLACE_NODE}"
                 )
-            is_hidden = (
-                0 < record.expire_time_ms <= read_point.log_time_ms
-                or (self._is_distinct and self._is_repeated(key, value, record))
-                or not self._may_read(key)
-            )
-            yield None if is_hidden else (key, value, record)
+            yield None if self.hides(key, value, record) else (key, value, record)
+
+    def hides(self, key: bytes, value: bytes, record: Record) -> bool:
+        return (
+            0 < record.expire_time_ms <= self.read_point.log_time_ms
+            or (self._is_distinct and self._is_repeated(key, value, record))
+            or not self._may_read(key)
+        )
 
     def shown(self, view: View) -> Iterator[bool]:
         """Like `rows`, but only whether each entry belongs to the result."""
         if self._is_distinct or self._may_have_expired:
             return (row is not None for row in self.rows(view))
-        return (self._may_read(key) for _, key in self._entries)
+        return (self._may_read(key) for _, key in self.entries)
 
     def _is_repeated(self, key: bytes, value: bytes, record: Record) -> bool:
         """The record has all its entries, so `distinct` needs no state between pages."""
-        selection = self._selection
+        selection = self.selection
         if len(entries := record.index_entries) > 1:
             for entry in entries[:]:  # Iterating over a repeated field ends with a slow IndexError.
                 if entry.index == selection.index and (other := entry.value) != value:
@@ -289,6 +299,70 @@ class _Index:
                     if is_earlier and selection.contains(Position(key, other)):
                         return True
         return False
+
+
+class _PastIndex:
+    """Reads a page of an index at an earlier revision. Its cost grows with the changes since then.
+
+    An entry of that revision is either still in the index, or in a record that has been replaced or
+    deleted since. The record at the revision decides about the entries from both sources.
+    """
+
+    def __init__(self, view: View, present: _Index, last: Position | None, page_size: int) -> None:
+        self._present = present
+        self._last = None if last is None else (last.value, last.key)
+        self._needed = (page_size or limits.DEFAULT_PAGE_RECORDS) + 1
+        self._events = view.tables.history.scan(
+            layout.history_key(present.read_point.revision + 1),
+            layout.history_key(view.revision + 1),
+        )
+        self._replaced: set[tuple[bytes, bytes]] = set()
+        """The value and the key of entries of replaced records, as far as the page can reach."""
+        self._entries: Iterator[tuple[bytes, bytes]] | None = None
+        """Both sources in order. None until all events have been read."""
+
+    def rows(self, view: View) -> _Rows:
+        """Continue after the last returned row."""
+        present = self._present
+        if self._entries is None:
+            for position, event in self._events:
+                self._note(view, layout.decode_event(event)[2], layout.history_revision(position))
+                yield None
+            both = heapq.merge(self._first(), present.entries, reverse=present.selection.reverse)
+            self._entries = (entry for entry, _ in groupby(both))
+        for value, key in self._entries:
+            record = history.record_at(view.tables, key, present.read_point.revision)
+            if record is not None and value in self._shown_values(key, record):
+                yield key, value, record
+            else:
+                yield None
+
+    def _note(self, view: View, key: bytes, changed_at: int) -> None:
+        """Remember the entries that a change has removed, if they existed at the revision."""
+        if (data := history.History(view.tables).before(key, changed_at)) is None:
+            return
+        record, last = records.parse(key, data), self._last
+        if record.revision > self._present.read_point.revision:
+            return
+        for value in self._shown_values(key, record):
+            entry = value, key
+            if last is None or (entry < last if self._present.selection.reverse else entry > last):
+                self._replaced.add(entry)
+        if len(self._replaced) > 2 * self._needed:
+            self._replaced = set(self._first())
+
+    def _first(self) -> list[tuple[bytes, bytes]]:
+        return sorted(self._replaced, reverse=self._present.selection.reverse)[: self._needed]
+
+    def _shown_values(self, key: bytes, record: Record) -> list[bytes]:
+        selection = self._present.selection
+        return [
+            entry.value
+            for entry in record.index_entries[:]
+            if entry.index == selection.index
+            and selection.contains(Position(key, entry.value))
+            and not self._present.hides(key, entry.value, record)
+        ]
 
 
 def keys_of_index_page(request: ListRequest, group: GroupId, view: View) -> Iterator[bytes]:

@@ -37,9 +37,16 @@ def validate_list(request: ListRequest) -> None:
             validate_range(request.range)
         case "index":
             _validate_index_selection(request.index)
-            if request.revision or request.snapshot:
+            if request.snapshot or (request.revision and not request.page_token):
                 raise InvalidArgument(
-                    "a list by index reads the newest state only: leave out revision and snapshot"
+                    "a list by index begins at the newest state only: leave out revision and"
+                    " snapshot"
+                )
+            if request.revision and (
+                request.count or request.index.companion_key or request.witnesses
+            ):
+                raise InvalidArgument(
+                    "a list by index at a revision has no count, companion_key or witnesses"
                 )
         case None:
             pass

@@ -329,7 +329,7 @@ def test_a_range_of_values_that_ends_before_its_start() -> None:
 
 @pytest.mark.parametrize("mode", [{"revision": 1}, {"snapshot": True}])
 def test_a_list_by_index_cannot_read_a_past_revision(mode: Any) -> None:
-    with pytest.raises(InvalidArgument, match="by index reads the newest state only"):
+    with pytest.raises(InvalidArgument, match="by index begins at the newest state only"):
         validate_list(ListRequest(index=IndexSelection(index="i"), **mode))
 
 

@@ -9,7 +9,7 @@ from uuid import UUID
 import pytest
 from pydantic import BaseModel
 
-from kvorum import KV, InvalidArgument, KvorumError
+from kvorum import KV, InvalidArgument
 from kvorum.limits import MAX_PAGE_BYTES
 from kvorum.patterns import Collection, Index, Paginator
 
@@ -104,15 +104,13 @@ async def test_without_a_type_the_entries_show_that_a_number_has_another_class(
         assert await orders.count("by", **bounds) == 0
 
 
-async def test_a_call_without_a_limit_returns_all_records_or_raises(memory: KV) -> None:
+async def test_a_call_without_a_limit_returns_all_records(memory: KV) -> None:
     orders = Collection(memory, "order", indexes={"by": Index("by", type=int)})
     await orders.put_many({n: {"by": 7} for n in range(101)})
     assert len(await orders.find("by", 7)) == len(await orders.list()) == 101
     await orders.put_many({n: {"by": 7, "text": "a" * (MAX_PAGE_BYTES // 5)} for n in range(5)})
     for call in (partial(orders.find, "by", 7), orders.list):
-        with pytest.raises(KvorumError, match="scan"):
-            await call()
-        assert not (await call(limit=101)).complete
+        assert len(await call()) == len(await call(limit=101)) == 101
 
 
 @pytest.mark.parametrize("reverse", [False, True])

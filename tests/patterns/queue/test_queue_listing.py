@@ -1,6 +1,5 @@
 """Looking at queues without taking their jobs, and handling all dead jobs at once."""
 
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock, patch
 
@@ -162,7 +161,7 @@ async def test_jobs_of_the_largest_size(memory: KV) -> None:
     queue = Queue(memory, "mails", type="bytes")
     for size in (1, *[limits.MAX_VALUE_BYTES] * 3):
         await queue.put(bytes(size))
-    assert len((await queue.jobs("waiting", limit=100)).jobs) == 2
+    assert len((await queue.jobs("waiting", limit=3)).jobs) == 3
     assert len(await every_job(queue, "waiting", 100)) == 4
     await fail(queue, 4)
     assert await queue.retry_dead() == RetriedJobs(retried=4, refused=0)
@@ -206,10 +205,9 @@ async def test_without_a_limit_a_list_is_complete_or_raises(memory: KV) -> None:
     with patch.object(listing, "_MAX_PAGE_JOBS", 40):
         page = await queue.jobs("waiting")
         assert ([job.id for job in page.jobs], page.cursor) == (ids, None)
-        for name in "MAX_PAGE_RECORDS", "MAX_RESULT_BYTES":
-            smaller = SimpleNamespace(**vars(limits) | {name: 100})
-            with patch.object(listing, "limits", smaller), pytest.raises(LimitExceeded, match=name):
-                await queue.jobs("waiting")
+        assert [job.id for job in (await queue.jobs("waiting", limit=90)).jobs] == ids[:90]
+        with patch.object(limits, "MAX_LIST_BYTES", 30_000), pytest.raises(LimitExceeded):
+            await queue.jobs("waiting")
     await fail(queue, 101)
     assert len((await queue.search_dead()).jobs) == len((await queue.jobs("dead")).jobs) == 101
     for first in await queue.search_dead(cursor=None), await queue.jobs("dead", cursor=None):

@@ -267,28 +267,29 @@ class BlockingReader(Blocking):
         `end` (excluded). With `index`, it selects and orders the entries by their values in this
         index: those with exactly this `value`, or those with the prefix and in the range.
 
-        Without `limit` and `cursor`, the result has all entries. Otherwise it is one page. A page
-        can have fewer entries than `limit`, because it has at most `limits.MAX_PAGE_BYTES`.
-        Only `complete` says whether it is the last page. Each page reads the newest data. A key
-        that exists all the time is in exactly one page, unless its value in the `index` changes.
+        Without `limit` and `cursor`, the result has all entries. Otherwise it is one page, which
+        has `limit` entries unless it is the last one. The result shows one revision, even if it
+        needs several round trips. Each page reads the newest data. A key that exists all the time
+        is in exactly one page, unless its value in the `index` changes.
 
         Args:
             distinct: with `index`, return and count a record only at the first of its selected
                 values. Otherwise it appears once for each of them.
-            limit: the size of a page. With only a `cursor`, it is 100.
+            limit: the size of a page. With only a `cursor`, it is 100. With `UpTo(n)`, a page of
+                large values ends earlier.
             cursor: the cursor of the previous page, or None for the first page. Repeat the
                 selection, `reverse` and `snapshot`.
             reverse: begin with the last entry.
             keys_only: leave out values and metadata.
             count: also count all selected entries. The store reads only their keys. With `index`,
                 it reads each entry, and works on a few such lists at a time.
-            revision: as in `get`. Not with `index`.
+            revision: as in `get`. With `index`, it needs a `cursor`, and no `count`.
             snapshot: read all pages at the revision and time of the first page. Not with `index`.
             consistency: as in `get`, for each page separately.
             max_staleness: as in `get`.
 
         Raises:
-            LimitExceeded: there is no `limit` or `cursor`, and the entries exceed the largest page.
+            LimitExceeded: the entries exceed `limits.MAX_LIST_BYTES`. `scan` has no such limit.
             InvalidCursor: the cursor was altered, or belongs to another list.
             Compacted: the revision is no longer in the history.
             FutureRevision: the store has not reached the revision.

@@ -13,7 +13,7 @@ from kvorum._tools.etcd.errors import Known
 from kvorum._tools.etcd.memory import Reservation
 from kvorum._tools.etcd.records import Span, key_value, span_of
 from kvorum.codecs import encode_bound
-from kvorum.entry import Entry, Page
+from kvorum.entry import Entry, Page, UpTo
 from kvorum.kv import KV
 from kvorumpb.etcd import etcd_pb2 as pb
 
@@ -152,7 +152,7 @@ async def read_range(
         page = await kv.list(
             start=span.start,
             end=span.end,
-            limit=min(selection.missing, limits.DEFAULT_PAGE_RECORDS),
+            limit=UpTo(min(selection.missing, limits.DEFAULT_PAGE_RECORDS)),
             reverse=selection.reverse,
             keys_only=selection.keys_only,
             count=newest is None and selection.wanted is not None,

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from kvorum import codecs, limits, toolkit
 from kvorum._calls.ranges import prefix_end
 from kvorum._tools.json_lines.records import MIN_TTL_SECONDS, Partition, Record, of_entry
-from kvorum.entry import Entry, Page
+from kvorum.entry import Entry, Page, UpTo
 from kvorum.errors import Compacted, CrossPartition, InvalidArgument
 
 if TYPE_CHECKING:
@@ -77,7 +77,7 @@ class Export:
                 page = await store.list(
                     start=start,
                     end=end,
-                    limit=limits.DEFAULT_PAGE_RECORDS,
+                    limit=UpTo(limits.DEFAULT_PAGE_RECORDS),
                     cursor=cursor,
                     revision=self.revision,
                     snapshot=is_snapshot,

@@ -20,8 +20,8 @@ from typing import Any, Final, Generic, TypeVar, assert_never, get_args
 
 from kvorum import keys, limits
 from kvorum.codecs import Codec, encode_key
-from kvorum.entry import Entry
-from kvorum.errors import DecodeError, InvalidArgument, InvalidCursor, LimitExceeded, ResultTooLarge
+from kvorum.entry import Entry, UpTo
+from kvorum.errors import DecodeError, InvalidArgument, InvalidCursor, ResultTooLarge
 from kvorum.kv import KV
 from kvorum.patterns.queue.layout import (
     BEFORE_PARKED,
@@ -36,7 +36,7 @@ from kvorum.patterns.queue.records import JobRecord, check_key
 from kvorum.patterns.queue.reports import JobInfo, JobPage, JobState
 from kvorum.patterns.shared.arguments import check_text
 from kvorum.toolkit import Deadline, check_store
-from kvorum.toolkit._inner import paging
+from kvorum.toolkit._inner import ENTRY_BYTES, paging, too_large
 
 T = TypeVar("T")
 
@@ -50,7 +50,7 @@ _MAX_PAGE_JOBS: Final = 1_000
 """One transaction reads the jobs of a page."""
 _SEARCHED_JOBS: Final = 5_000
 _SEARCHED_BYTES: Final = limits.MAX_RESULT_BYTES // 2
-"""With `_SEARCHED_JOBS`: what one call of `search_dead` reads before it returns a cursor."""
+"""With `_SEARCHED_JOBS`: what one step of `search_dead` reads before it returns a cursor."""
 _SEARCH_WINDOW: Final = 100
 _READ_AHEAD: Final = 16
 """Whenever a search reads the keys of dead jobs again, it keeps so many times more of them."""
@@ -88,30 +88,21 @@ async def read_pages(
     limit: int | None,
     cursor: str | EllipsisType | None,
 ) -> JobPage[T]:
-    """Read one page. Without a `limit` and a `cursor`, read all pages, and return them as one."""
-    limit, cursor, must_be_complete = paging(limit, cursor)
-    if not must_be_complete:
-        return await read(limit, cursor)
+    """Read pages until there are `limit` jobs, or all, and return them as one."""
+    limit, cursor, _ = paging(limit, cursor)
     jobs: dict[str, JobInfo[T]] = {}  # A job can move to a later page during the call.
     damaged_keys: list[str] = []
+    size = 0
     while True:
-        page = await read(_MAX_PAGE_JOBS, cursor)
+        page = await read(limit - len(jobs) - len(damaged_keys), cursor)
+        size += sum(len(job.data) + ENTRY_BYTES for job in page.jobs)
+        if size > limits.MAX_LIST_BYTES:
+            raise too_large(len(jobs))
         jobs |= {job.id: job for job in page.jobs}
         damaged_keys += page.damaged
-        if (cursor := page.cursor) is None and len(jobs) <= limits.MAX_PAGE_RECORDS:
-            return JobPage(tuple(jobs.values()), None, tuple(damaged_keys))
-        for name, maximum, actual in (
-            ("MAX_PAGE_RECORDS", limits.MAX_PAGE_RECORDS, len(jobs)),
-            ("MAX_RESULT_BYTES", limits.MAX_RESULT_BYTES, sum(len(j.data) for j in jobs.values())),
-        ):
-            if actual > maximum:
-                raise LimitExceeded(
-                    f"the jobs exceed {name} ({maximum:,}): pass a limit, and read the following "
-                    "pages with the cursor",
-                    limit=name,
-                    maximum=maximum,
-                    actual=actual,
-                )
+        cursor = page.cursor
+        if cursor is None or len(jobs) + len(damaged_keys) >= limit or isinstance(limit, UpTo):
+            return JobPage(tuple(jobs.values()), cursor, tuple(damaged_keys))
 
 
 def _end_of(prefix: str) -> bytes:
@@ -314,16 +305,10 @@ class Listing(Generic[T]):
         return [_Found(place.job, state, place, hold) for place, hold in places]
 
     async def _dead(self, limit: int, cursor: str | None) -> list[_Found]:
-        prefix, found = self._keys.dead, list[_Found]()
+        prefix = self._keys.dead
         start = prefix if cursor is None else f"{prefix}{cursor}\0"
-        while True:  # Long keys of jobs can fill a page of the store.
-            page = await self._kv.list(
-                start=start, end=_end_of(prefix), limit=limit - len(found), type="bytes"
-            )
-            found += [_Found(mark.key.removeprefix(prefix), "dead", mark=mark) for mark in page]
-            if page.complete or len(found) == limit:
-                return found
-            start = f"{page.entries[-1].key}\0"
+        page = await self._kv.list(start=start, end=_end_of(prefix), limit=limit, type="bytes")
+        return [_Found(mark.key.removeprefix(prefix), "dead", mark=mark) for mark in page]
 
     def _describe(self, found: _Found, entry: Entry[bytes]) -> JobInfo[T]:
         job = JobRecord.read(entry)

@@ -436,12 +436,11 @@ class Queue(Generic[T]):
         Waiting jobs whose lease or delay has expired come first, and then the others by priority
         and age. Delayed and running jobs are ordered by `due_at`, and dead jobs by their IDs.
 
-        With a `limit` or a `cursor` (None for the first page), the result is one page. It has up to
-        `limit` jobs (100 by default, and at most 1,000), and at most about 40 MiB. Only its
-        `cursor` says whether it is the last page.
+        With a `limit` or a `cursor` (None for the first page), the result is one page. It has
+        `limit` jobs (100 by default), including the damaged ones, unless it is the last page.
 
         Raises:
-            LimitExceeded: there is no `limit`, and the jobs are more than 10,000 or above 32 MiB.
+            LimitExceeded: the jobs exceed `limits.MAX_LIST_BYTES`.
             InvalidCursor: the cursor belongs to another state.
         """
         return self._kv.run(
@@ -454,8 +453,7 @@ class Queue(Generic[T]):
         """Return the dead jobs that contain the text, the newest first.
 
         The text can be in the ID, the key, the stored value, the errors or the traceback, in upper
-        or lower case. Each page searches up to 5,000 jobs, so it can be empty although it has a
-        `cursor`. Otherwise like `jobs`.
+        or lower case. The call reads dead jobs until the page is full. Otherwise like `jobs`.
 
         The first page reads the keys of all dead jobs. Use the same `Queue` object for the
         following pages, so that only a few of them read these keys again.

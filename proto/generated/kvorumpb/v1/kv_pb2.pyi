@@ -398,7 +398,10 @@ class ListRequest(_message.Message):
     same revision is cheap to count.
     """
     revision: _builtins.int
-    """List the records as they were at this revision, as in GetRequest. Not with an index."""
+    """List the records as they were at this revision, as in GetRequest. With an index, it needs a
+    page_token, and no count, companion_key or witnesses. The node then reads all changes since the
+    revision. Versions up to 0.13.0 refuse it with an index.
+    """
     snapshot: _builtins.bool
     """Read all pages at the revision of the first page. The error is COMPACTED if this revision
     leaves the history before the last page. Not with an index.

@@ -19,6 +19,7 @@ from kvorum._tools.cli_base.namespace_option import NamespaceOption
 from kvorum._tools.cli_base.options import FAILED, JsonOption, TargetOption, TimeoutOption
 from kvorum._tools.cli_base.partitions import ForeignOption
 from kvorum._tools.cli_base.store import with_store
+from kvorum.entry import UpTo
 from kvorum.errors import Conflict, DecodeError, InvalidArgument, PermissionDenied, UniqueViolation
 from kvorum.patterns import JobInfo, JobPage, JobState, Queue, QueueStatistics, queue_names
 from kvorum.patterns.places import Place, count_jobs, find_queues, needs_partition
@@ -493,7 +494,7 @@ async def _jobs(
     """Iterate over the first jobs. Only one page is in memory, because values can be large."""
     cursor = None
     while limit > 0:
-        page = await read(limit=min(limit, limits.DEFAULT_PAGE_RECORDS), cursor=cursor)
+        page = await read(limit=UpTo(min(limit, limits.DEFAULT_PAGE_RECORDS)), cursor=cursor)
         for key in page.damaged:
             console.hint(f"a job is left out, because {key!r} is damaged")
         for job in page.jobs:

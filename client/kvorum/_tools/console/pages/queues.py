@@ -24,6 +24,7 @@ from kvorum._tools.console.context import (
 )
 from kvorum._tools.console.formats import counted
 from kvorum._tools.console.pages.addresses import number_in
+from kvorum.entry import UpTo
 from kvorum.errors import Conflict, PermissionDenied, UniqueViolation
 from kvorum.patterns import JobInfo, JobState, Queue, QueueStatistics
 from kvorum.patterns.places import count_jobs, find_queues
@@ -70,9 +71,9 @@ async def show_jobs(request: Request) -> Response:
     counts = await queue.statistics()
     search = query.get("search", "").strip() if state == "dead" else ""
     if state == "dead":
-        page = await queue.search_dead(search, limit=PAGE_JOBS, cursor=cursor)
+        page = await queue.search_dead(search, limit=UpTo(PAGE_JOBS), cursor=cursor)
     else:
-        page = await queue.jobs(state, limit=PAGE_JOBS, cursor=cursor)
+        page = await queue.jobs(state, limit=UpTo(PAGE_JOBS), cursor=cursor)
     return render(
         request,
         "queue_jobs.html",
