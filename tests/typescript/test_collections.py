@@ -12,7 +12,7 @@ import pytest
 from pydantic import BaseModel, Field
 
 import kvorum
-from kvorum import IndexEntry, UniqueViolation
+from kvorum import UniqueViolation
 from kvorum.patterns import (
     Collection,
     FeatureFlags,
@@ -400,58 +400,18 @@ async def test_an_index_of_an_earlier_release_never_hides_null_in_a_later_field(
     theirs = "(await Collection.open(kv, 'a', {i: {fields: ['n', 'm']}}))"
     ids = f"(await {theirs}.find('i', range(bounds))).entries.map((one) => one.id)"
     async with both(example, node) as (kv, ts):
-        await kv.put("collection:a", {"indexes": {"i": index}})
+        witness = {"fields": ["n", "n"], "codec": "unknown", "complete": True}
+        await kv.put("collection:a", {"indexes": {"i": index, "i@witness": witness}})
         await ts(f"{theirs}.put('1', {{n: 1, m: 1}})")
-        writes_of_searches = """await (async (a, txn, writes = 0) => {
-            kv.txn = (...given) => (writes++, txn.apply(kv, given));
-            await Promise.all(Array.from({length: 20}, () => a.find('i', range({prefix: [1]}))));
-            kv.txn = txn;
-            return writes;
-        })"""
-        assert await ts(f"{writes_of_searches}({theirs}, kv.txn)") == 4  # They share the check.
-        assert await ts(ids, bounds={"prefix": [1]}) == ["1"]
         await ts(f"{theirs}.put('2', {{n: 1}})")
+        await kv.put("a:3", {"n": 1}, index_entries=[])  # as version 0.12.0 writes it
         assert await ts(ids, bounds={"start": [1], "end": [1, 5]}) == ["1"]
-        assert await ts(ids, bounds={"prefix": [2]}) == []
-        ours = Collection(kv, "a", indexes={"i": Index(("n", "m"))})
-        assert await ours.count("i", prefix=(2,)) == 0  # It accepts the witness of TypeScript.
-        assert (await kv.get_value("collection:a"))["indexes"]["i"] == index | {"gaps": True}
-        for _ in range(2):
-            with pytest.raises(Thrown, match=r"can lack .* null in a later field.*reindex"):
-                await ts(ids, bounds={"prefix": [1]})
-            await kv.put("collection:a", {"indexes": {"i": index}})
-        await ours.reindex()
-        assert await ts(ids, bounds={"prefix": [1]}) == ["2", "1"]
-
-        await kv.put("collection:a", {"indexes": {"i": index}})
-        await ours.put_many({n: {"n": 2, "m": n} for n in range(2, 4100)})
-        assert await ts(ids, bounds={"prefix": [1]}) == ["1"]
-        await kv.put("collection:a", {"indexes": {"i": index}})
-        await kv.put("a:z", {"n": 1}, index_entries=[])
-        with pytest.raises(Thrown, match="can lack"):
+        with pytest.raises(Thrown, match=r"can lack .* null in a later field.*reindex"):
             await ts(ids, bounds={"prefix": [1]})
-
-        # TypeScript uses the witness of Python, and continues at its cursor.
-        await kv.put("collection:a", {"indexes": {"i": index}})
-        await kv.put(lease := "collection:a:check:i:lease", None)
-        with pytest.raises(kvorum.IndexIncomplete, match="repeat"):
-            await ours.find("i", prefix=(1,), timeout=2)
-        await kv.put("a:zz", {"n": 2, "m": 0}, index_entries=[IndexEntry("a:i", "\0cb2cb0")])
-        cursor = (await kv.list("a:", limit=4100, keys_only=True)).cursor
-        version = str((await kv.list("collection:a", limit=1)).entries[0].revision)
-        await kv.put("collection:a:check:i", {"version": version, "cursor": cursor})
-        await kv.delete(lease)
-        assert await ts(ids, bounds={"prefix": [1]}) == ["1"]
+        assert (await Collection(kv, "a", indexes={"i": Index(("n", "m"))}).reindex()).changed == 1
+        assert await ts(ids, bounds={"prefix": [1]}) == ["2", "3", "1"]
         await kv.put("collection:a", {"indexes": {"i": index | {"not_null": True}}})
-        assert await ts(ids, bounds={"prefix": [1]}) == ["1"]
-
-        # A model of 0.12.0 has text for the integers of the index.
-        await kv.delete_range("a:")
-        await kv.put("collection:a", {"indexes": {"i": index | {"types": ["integer", None]}}})
-        assert await ts(ids, bounds={"prefix": [1]}) == []
-        await kv.put("a:1", {"n": "1"}, index_entries=[IndexEntry("a:i@witness", "\0s1\0s\0")])
-        with pytest.raises(Thrown, match="can lack"):
-            await ts(ids, bounds={"prefix": [1]})
+        assert await ts(ids, bounds={"prefix": [1]}) == ["2", "3", "1"]
 
 
 async def test_a_cursor_can_belong_to_a_newer_catalog(example: Path, node: SecuredNode) -> None:

@@ -100,6 +100,7 @@ session end ann --json
 session end ann
 cache invalidate pages home --json
 cache invalidate absent home
+collection check --json
 """
 
 OPERATIONS: Final = """

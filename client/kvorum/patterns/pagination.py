@@ -8,6 +8,7 @@ checks it. A page is read with one call, and without additional entries.
 
 from collections.abc import AsyncIterator
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, Generic, Literal, TypeVar, overload
 
 from kvorum import keys
@@ -15,7 +16,7 @@ from kvorum.codecs import Codec, Typed, ValueType, codec_of
 from kvorum.entry import Page
 from kvorum.errors import DecodeError, InvalidArgument, PermissionDenied
 from kvorum.kv import KV
-from kvorum.patterns.collection import catalog, query
+from kvorum.patterns.collection import catalog, listing, query
 from kvorum.toolkit import Deadline, check_limit, check_store
 
 T = TypeVar("T")
@@ -29,8 +30,8 @@ class Paginator(Generic[T]):
 
     With `index`, records are in the order of their index values. `prefix` or `value` then select
     index values. The index `city` of the collection `user` has the name "user:city". A page raises
-    `IndexIncomplete` if this index is not complete. An index that the catalog lacks raises it too,
-    if the page has records of the collection.
+    `InvalidArgument` for "city" alone, and `IndexIncomplete` if the index is not complete. An index
+    that the catalog lacks raises it too, if it has records of the collection.
 
     Guarantee: an entry that exists all the time is in exactly one page, even if other entries are
     written or deleted in the meantime. By index, its index value must stay the same too.
@@ -169,6 +170,8 @@ class Paginator(Generic[T]):
                 with suppress(DecodeError, PermissionDenied):  # The list raises its own again.
                     return await query.list_index(self._catalog, index, bounds, deadline, options)
         page: Page[T] = await self._kv.list(**bounds, **options, timeout=deadline.left())
+        if self._has_catalog and self._index and not (page.entries or cursor):
+            await self._refuse_short_name(self._index, deadline)
         self._has_catalog = False
         return page
 
@@ -185,6 +188,16 @@ class Paginator(Generic[T]):
     def __repr__(self) -> str:
         selected = f"index {self._index}" if self._index else f"prefix {self._prefix!r}"
         return f"<Paginator of {selected}, {self._page_size} a page>"
+
+    async def _refuse_short_name(self, index: str, deadline: Deadline) -> None:
+        """The name of an index without any entries can mean an index of a collection."""
+        names = await listing.stored_names(self._kv, index)
+        read = partial(self._kv.list, index=index, limit=1, keys_only=True)
+        if names and not (await read(timeout=deadline.left())).entries:
+            raise InvalidArgument(
+                f"the store has no index {index!r}: the index of a collection begins with its name,"
+                f" so pass index={' or '.join(map(repr, names))}"
+            )
 
     def _clamp(self, size: object) -> int:
         if size is None:

@@ -1,6 +1,6 @@
 """The lists of collections. A record is converted only once, when its caller knows into what."""
 
-from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterator
 from typing import Any
 
 from kvorum import codecs
@@ -8,11 +8,8 @@ from kvorum._calls.arguments import check_limit, set_consistency
 from kvorum._calls.pages import list_call, pages_ahead, read_list
 from kvorum.codecs import Codec, Names, decode_entry
 from kvorum.entry import Entry, Page, UpTo
-from kvorum.errors import InvalidArgument
 from kvorum.kv import KV
 from kvorumpb.v1.kv_pb2 import ListResponse
-
-_OLD_NODE = "a node of the cluster is older than this client: upgrade all nodes first"
 
 
 class Rows:
@@ -22,7 +19,7 @@ class Rows:
         self._response, self._keys_only = response, keys_only
         self.revision, self.count = response.revision, response.count
         self.cursor = response.next_page_token or None
-        self.complete, self.has_gap = self.cursor is None, response.has_gap
+        self.complete = self.cursor is None
 
     def __len__(self) -> int:
         return len(self._response.records)
@@ -58,7 +55,6 @@ async def read_rows(
     timeout: float | None,
     *,
     companion: str | None = None,
-    witnesses: Iterable[dict[str, Any]] = (),
     **options: Any,
 ) -> Rows:
     """Like `KV.list`. kv.proto describes the further arguments."""
@@ -66,17 +62,8 @@ async def read_rows(
     request = call.list
     if companion is not None:
         request.index.companion_key = codecs.encode_key(companion)
-    for selection in witnesses:
-        request.witnesses.append(list_call(limit=1, **selection).list.index)
     set_consistency(request, kv._consistency, None)  # noqa: SLF001 - only patterns need this
-    try:
-        response = await read_list(kv._send, call, options["limit"], kv._seconds(timeout))  # noqa: SLF001 - as above
-    except InvalidArgument as error:
-        if "a field that this version does not know" in error.message:
-            raise InvalidArgument(_OLD_NODE) from error
-        raise
-    if companion is not None and not response.HasField("companion"):
-        raise InvalidArgument(_OLD_NODE)  # It has merged the pages of newer nodes.
+    response = await read_list(kv._send, call, options["limit"], kv._seconds(timeout))  # noqa: SLF001 - as above
     return Rows(response, keys_only=request.keys_only)
 
 

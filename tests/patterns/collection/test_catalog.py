@@ -3,7 +3,7 @@
 import asyncio
 from datetime import UTC, datetime
 from typing import Any
-from unittest.mock import AsyncMock, patch
+from unittest.mock import patch
 
 import msgspec
 import pytest
@@ -21,7 +21,6 @@ from kvorum import (
 )
 from kvorum.patterns import Collection, Index, Paginator, Unique, sync
 from kvorum.patterns.collection import Catalogs, reindexing
-from kvorumpb.v1.kv_pb2 import Reply
 from tests.support.client.round_trips import counting
 
 EMAIL = {"email": Unique("email")}
@@ -154,15 +153,6 @@ async def test_a_search_uses_the_catalog_at_the_revision_of_its_page(
                 await reader.find("email")
         else:
             assert await ids(reader, "email") == ["ann"]
-
-
-async def test_a_page_without_the_catalog_is_no_proof_that_it_is_absent(kv: KV) -> None:
-    """A node of 0.12.0 leaves it out if it merges the pages of newer nodes."""
-    with (
-        patch.object(kv._backend, "call", AsyncMock(return_value=Reply(list={}))),
-        pytest.raises(InvalidArgument, match="upgrade all nodes"),
-    ):
-        await users(kv, EMAIL).find("email")
 
 
 async def test_a_record_that_is_written_while_the_catalog_is_created(kv: KV) -> None:
@@ -466,14 +456,29 @@ async def test_a_paginator_checks_the_catalog(kv: KV) -> None:
     pages, new = Paginator(kv, index="user:city"), users(kv, {"city": Index("city")})
     await users(kv, EMAIL).create("ann", ANN)
     await new.create("bob", {"city": "Rome"})
-    with pytest.raises(IndexIncomplete):
-        await pages.page()
+    for paginator in (pages, Paginator(kv, index="user:city", value="Oslo")):
+        with pytest.raises(IndexIncomplete):
+            await paginator.page()
     await new.reindex()
     assert [entry.key for entry in await pages.page()] == ["user:ann", "user:bob"]
     by_hand = Paginator(kv, index="user:posts")
     assert not await by_hand.page()
     await kv.put("post:1", 1, index_entries=[kvorum.IndexEntry("user:posts", "ann")])
     assert len(await by_hand.page()) == 1
+
+
+async def test_a_paginator_shows_the_name_of_an_index_in_the_store(kv: KV) -> None:
+    await users(kv, {"city": Index("city")}).create("ann", {"city": "Rome"})
+    pages = Paginator(kv, index="city", value="Rome")
+    for _ in range(2):
+        with pytest.raises(InvalidArgument, match="pass index='user:city'"):
+            await pages.page()
+    assert not await Paginator(kv, index="town").page()
+    await kv.put("shop", 1, index_entries=[kvorum.IndexEntry("city", "Oslo")])
+    assert not await pages.page()
+    with counting(kv) as trips:
+        assert not await pages.page()
+    assert trips.requests == ["list"]
 
 
 async def test_index_entries_of_a_value_for_another_type(memory: KV) -> None:

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum import IndexIncomplete, PermissionDenied, limits
+from kvorum import PermissionDenied
 from kvorum._tools.admin.access import AccessAdmin
 from kvorum.patterns import Collection, Index, Paginator
 from kvorum.patterns.collection import Catalogs
@@ -35,30 +35,6 @@ async def test_a_reader_is_told_the_prefixes_and_needs_no_others(tmp_path: Path)
         for refused in (users.delete_all(), users.put_many({2: {}})):
             with pytest.raises(PermissionDenied):
                 await refused
-
-
-async def test_a_reader_uses_the_check_of_an_older_index_that_a_writer_has_stored(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async with (
-        secured_node(tmp_path) as node,
-        AccessAdmin([node.address], security=node.security("administrator")) as admin,
-        node.store("reader") as reader,
-        node.store("administrator") as writer,
-    ):
-        await admin.put_role("reader", read=["a:", "collection:a"])
-        index = {"fields": ["n", "m"], "json": [{"key": "n"}, {"key": "m"}], "complete": True}
-        await writer.put("collection:a", {"indexes": {"i": index}})
-        reading, writing = (
-            Collection(kv, "a", indexes={"i": Index(("n", "m"))}) for kv in (reader, writer)
-        )
-        await writing.put_many({m: {"n": 7, "m": m} for m in range(2)})
-        assert await reading.count("i", prefix=(7,)) == 2
-        monkeypatch.setattr(limits, "DEFAULT_PAGE_RECORDS", 1)
-        with pytest.raises(IndexIncomplete, match="a user who may write collection:a"):
-            await reading.count("i", prefix=(7,))
-        for program in (writing, reading):
-            assert await program.count("i", prefix=(7,)) == 2
 
 
 async def test_a_user_who_may_not_read_the_catalog(tmp_path: Path) -> None:

@@ -347,8 +347,8 @@ async def test_an_update_tells_nested_fields_from_flat_keys(memory: KV) -> None:
     ("other", "old", "name"),
     [
         ({}, {}, "os.name"),
-        ({"os.name": "bsd", "os": {}}, {"os": {}}, "os.name"),
-        ({"os": {"name": "bsd"}}, {"os": {"name": "mac"}}, "os.path"),
+        ({"os.name": "bsd", "os": {}}, {}, "os.name"),
+        ({"os": {"name": "bsd"}}, {}, "os.path"),
     ],
 )
 async def test_an_update_sets_a_flat_key_if_nothing_shows_a_nested_field(

@@ -1,6 +1,5 @@
 """Whichever program has created an index, a search is right or raises, and `reindex` repairs it."""
 
-import asyncio
 import random
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta, timezone
@@ -21,9 +20,8 @@ from kvorum import (
     limits,
 )
 from kvorum.patterns import Collection, Index, Paginator, Unique
-from kvorum.patterns.collection import Catalogs, query, reindexing
+from kvorum.patterns.collection import Catalogs, reindexing
 from kvorum.patterns.indexes import encode
-from kvorum.toolkit._rows import Rows, read_rows
 from tests.support.client.round_trips import counting
 from tests.support.seeds import seeds
 
@@ -271,146 +269,54 @@ async def test_none_is_the_lowest_value_and_is_not_unique(memory: KV) -> None:
     assert await chores.delete_all("i", prefix=(7,)) == 4
 
 
-async def test_an_older_index_needs_no_step_until_it_has_none(memory: KV, is_large: bool) -> None:
+async def test_an_older_index_is_refused_until_reindex_and_searches_write_nothing(
+    memory: KV, is_large: bool
+) -> None:
     await without_nulls(memory)
-    records = {n: {"user": 7 + n % 2, "due": n} for n in range(9)} | {9: {"due": 1}}
-    await (chores := app(memory, PAIR)).put_many(records)
-    found = await asyncio.gather(*(ids(app(memory, PAIR), prefix=(7,)) for _ in range(3)))
-    assert found == ["02468"] * 3
-    assert len(await Paginator(memory, index="c:i").page()) == 9
-    assert [one.key for one in await memory.list("collection:")] == ["collection:c"]
-
-    await chores.put("x", {"user": 8})
-    assert [one async for one in chores.verify()] == []
-    with pytest.raises(IndexIncomplete, match="can lack"):
-        await chores.count("i", prefix=(8,))
+    await (chores := app(memory, PAIR)).put_many({n: {"user": n, "due": 1} for n in range(9)})
+    await memory.put("c:x", {"user": 7}, index_entries=[])  # as version 0.12.0 writes it
     with counting(memory) as trips:
-        assert await ids(chores, prefix=(7,)) == "02468"
-    assert trips.requests == ["list"]
+        for search in (chores.find, chores.count):
+            with pytest.raises(IndexIncomplete, match=r"older form.*reindex"):
+                await search("i", prefix=(7,))
+        with pytest.raises(IndexIncomplete, match=r"older form.*reindex"):
+            await Paginator(memory, index="c:i").page()
+    assert "txn" not in trips.requests
+    assert await ids(chores, prefix=(7,), start=(7, 0)) == "7"
+    await chores.reindex()
+    assert await ids(chores, prefix=(7,)) == "x7"
+    assert len(await Paginator(memory, index="c:i").page()) == 10
 
-    async def search(_: object) -> None:
-        assert await ids(chores, prefix=(7,)) == "02468"
 
-    await chores.reindex(progress=search)
-    assert await ids(chores, prefix=(8,)) == "x1357"
+async def test_a_catalog_with_a_witness_loses_nothing(memory: KV) -> None:
+    await without_nulls(memory)
+    catalog = await memory.get_value("collection:c")
+    sources = [{"key": "user", "mixed": True}, {"key": "@witness", "default": ""}]
+    witness = {"fields": ["user"] * 2, "json": sources, "complete": True, "checked": True}
+    catalog["indexes"] |= {"i": catalog["indexes"]["i"] | {"gaps": True}, "i@witness": witness}
+    await memory.put("collection:c", catalog)
+    hidden = IndexEntry("c:i@witness", encode((7, None), "i"))
+    await memory.put("c:1", {"user": 7}, index_entries=[hidden])
+    await (chores := app(memory, PAIR)).put(2, {"user": 7, "due": 1})
+    await Catalogs(memory, may_write=False).put("c:3", b'{"user": 7}')
+    assert await ids(chores, (7, 1)) == "2"
+    assert [one.id async for one in chores.verify()] == ["1"]
+    assert await memory.get_value("collection:c") == catalog
+
+    assert (await chores.reindex()).changed == 1
+    assert await ids(chores, prefix=(7,)) == "132"
     assert [*(await memory.get_value("collection:c"))["indexes"]] == ["i"]
     assert not await memory.list(index="c:i@witness")
 
 
-async def test_a_gap_beyond_the_first_page_is_not_overlooked(memory: KV, is_large: bool) -> None:
+async def test_an_index_for_a_model_without_none_needs_no_step(memory: KV) -> None:
+    """Version 0.13.0 has stored `not_null` for such a model."""
     await without_nulls(memory)
-    await (chores := app(memory, PAIR)).put_many({n: {"user": n, "due": 1} for n in range(9)})
-    await memory.put("c:x", {"user": 7}, index_entries=[])  # as version 0.12.0 writes it
-    for search in (chores.find, chores.count):
-        with pytest.raises(IndexIncomplete, match="reindex"):
-            await search("i", prefix=(7,))
-    with pytest.raises(IndexIncomplete, match="reindex"):
-        await Paginator(memory, index="c:i").page()
-    assert await ids(chores, prefix=(7,), start=(7, 0)) == "7"
-    await chores.reindex()
-    assert await ids(chores, prefix=(7,)) == "x7"
-
-
-async def test_concurrent_searches_do_not_compete_for_the_check(memory: KV) -> None:
-    await without_nulls(memory)
-    await (chores := app(memory, PAIR)).put(1, {"user": 7, "due": 1})
-    with counting(memory) as trips:
-        found = await asyncio.gather(*(chores.count("i", prefix=(7,)) for _ in range(20)))
-    assert found == [1] * 20
-    assert trips.requests.count("txn") == 4  # the witness, the lease, the result and the clean-up
-    assert trips.requests.count("get") < 20
-
-
-async def test_a_search_continues_the_check_of_another_one(memory: KV) -> None:
-    await without_nulls(memory)
-    await (chores := app(memory, PAIR)).put(1, {"user": 7, "due": 1})
-    await memory.put(lease := "collection:c:check:i:lease", None)
-    with pytest.raises(IndexIncomplete, match="repeat the search"):
-        await chores.find("i", prefix=(7,), timeout=0.5)
-    await memory.put("c:0", {"user": 8}, index_entries=[])  # It shows where the check begins.
-    cursor, version = (await memory.list("c:", limit=1)).cursor, await memory.get("collection:c")
-    assert version is not None
-    await memory.put("collection:c:check:i", {"version": str(version.revision), "cursor": cursor})
-    await memory.delete(lease)
-    assert await ids(chores, prefix=(7,)) == "1"
-
-
-async def test_the_check_stores_its_progress_among_keys_that_are_no_records(
-    memory: KV, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(limits, "DEFAULT_PAGE_RECORDS", 1)  # A step has four keys.
-    await without_nulls(memory)
-    chores = app(memory, PAIR)
-    await chores.put_many({1: {"user": 7, "due": 1}, 2: {}})
-    for n in range(9):
-        await memory.put(f"c:1:note:{n}", {"user": 7})
-    with counting(memory) as trips:
-        assert await ids(chores, prefix=(7,)) == "1"
-    assert trips.requests.count("txn") == 2 + 3 * 2  # the witness, the result, and three steps
-
-
-async def test_a_gap_that_exists_only_at_the_revision_of_the_page_is_not_overlooked(
-    memory: KV, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    await without_nulls(memory)
-    await (chores := app(memory, PAIR)).put(1, {"user": 7, "due": 1})
-    assert await ids(chores, prefix=(7,)) == "1"
-
-    async def during_gap(*arguments: Any, **options: Any) -> Rows:
-        await chores.put(1, {"user": 7})
-        rows = await read_rows(*arguments, **options)
-        await chores.put(1, {"user": 7, "due": 1})
-        return rows
-
-    monkeypatch.setattr(query, "read_rows", during_gap)
-    for program in (chores, app(memory, PAIR)):
-        with pytest.raises(IndexIncomplete, match="can lack"):
-            await program.find("i", prefix=(7,))
-
-
-async def test_index_entries_for_an_own_put_hide_no_gap(memory: KV) -> None:
-    await without_nulls(memory)
-    chores, record = app(memory, PAIR), {"user": 7}
-    assert await ids(chores, prefix=(7,)) == ""
-    await memory.put(chores.key(1), record, index_entries=chores.index_entries(record))
-    with pytest.raises(IndexIncomplete, match="can lack"):
-        await chores.find("i", prefix=(7,))
-
-
-async def test_a_witness_of_another_definition_is_replaced(memory: KV) -> None:
-    await without_nulls(memory)
-    await (chores := app(memory, PAIR)).put(1, {"user": 7, "due": 1})
-    assert await ids(chores, prefix=(7,)) == "1"
     catalog = await memory.get_value("collection:c")
-    catalog["indexes"]["i"]["json"][0]["default"] = 7
+    catalog["indexes"]["i"]["not_null"] = True
     await memory.put("collection:c", catalog)
-    await memory.put("c:2", {}, index_entries=[])
-    with pytest.raises(IndexIncomplete, match="can lack"):
-        await chores.find("i", prefix=(7,))
-
-
-@pytest.mark.parametrize("kind", [str, float])
-async def test_a_model_with_another_type_than_the_index_hides_no_gap(memory: KV, kind: Any) -> None:
-    await without_nulls(memory)
-    model = create_model("Chore", user=kind, due=(int | None, None))
-    chores, script = app(memory, Index(("user", "due")), model), app(memory, PAIR)
-    assert await ids(script, prefix=(7,)) == ""
-    await chores.put(1, model(user=kind(7)))
-    with pytest.raises(IndexIncomplete, match="can lack"):
-        await script.find("i", prefix=(7,))
-    assert await ids(script, prefix=(8,)) == ""
-
-
-async def test_each_program_notices_the_gap_of_an_earlier_model_with_text(memory: KV) -> None:
-    await without_nulls(memory)
-    model = create_model("Chore", user=str, due=(int | None, None))
-    chores, script = app(memory, Index(("user", "due")), model), app(memory, PAIR)
-    assert await ids(chores, prefix=("7",)) == ""
-    as_text = IndexEntry("c:i@witness", encode(("7", ""), "i"))
-    await memory.put("c:1", {"user": "7"}, index_entries=[as_text])
-    for search in (chores.find("i", prefix=("7",)), script.find("i", prefix=(7,))):
-        with pytest.raises(IndexIncomplete, match="can lack"):
-            await search
+    await (chores := app(memory, PAIR)).put_many({1: {"user": 7, "due": 1}, 2: {"user": 7}})
+    assert await ids(chores, prefix=(7,)) == "21"
 
 
 @pytest.mark.parametrize("is_old", [False, True])
@@ -431,8 +337,7 @@ async def test_a_model_without_none_needs_no_look_at_the_records(
             await program.find("i", prefix=(7,))
         assert trips.requests == ["list"]
     await script.put(3, {"user": 7})
-    with pytest.raises(IndexIncomplete, match="reindex"):
-        await script.find("i", prefix=(7,))
+    assert await ids(script, prefix=(7,)) == "312"
 
 
 @pytest.mark.parametrize("writer", ["this version", "earlier version"])
@@ -465,12 +370,6 @@ async def test_an_older_index_with_none_refuses_only_what_could_be_wrong(
 
     await chores.reindex(progress=use)
     assert await ids(chores, prefix=(7,)) == "021"
-
-
-async def test_a_writer_that_cannot_mark_a_gap_is_refused(memory: KV) -> None:
-    await without_nulls(memory)
-    with pytest.raises(IndexRequired, match="reindex"):
-        await Catalogs(memory, may_write=False).demand("c:1", b'{"user": 7}')
 
 
 @seeds(30, quick=3)

@@ -1,11 +1,9 @@
 """Catalogs that earlier releases have written, and the previous release beside this one."""
 
-import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, nullcontext
 from pathlib import Path
 from typing import Any
-from uuid import UUID
 
 import pytest
 from pydantic import BaseModel, model_validator
@@ -13,7 +11,7 @@ from pydantic import BaseModel, model_validator
 import kvorum
 from kvorum import KV, IndexIncomplete, IndexRequired, UniqueViolation
 from kvorum._tools.local_cluster.processes import free_ports
-from kvorum.patterns import Collection, Index, Paginator
+from kvorum.patterns import Collection, Index
 from tests.support.node.served import config_at, serving
 from tests.support.workers import worker
 
@@ -94,7 +92,7 @@ async def beside(version: str, at: Path) -> AsyncIterator[tuple[KV, Callable[...
                 yield kv, old.run_async
 
 
-@pytest.mark.parametrize("version", ["0.5.0", "0.6.0", "0.7.0", "0.12.0"])
+@pytest.mark.parametrize("version", ["0.5.0", "0.6.0", "0.7.0", "0.13.0"])
 async def test_each_released_catalog_works_before_and_after_reindex(
     tmp_path: Path, version: str
 ) -> None:
@@ -120,7 +118,7 @@ async def test_each_released_catalog_works_before_and_after_reindex(
                 await app.put(str(number), record(number))
                 with pytest.raises(UniqueViolation):
                     await app.put("x", record(1))
-                if version == "0.12.0":
+                if version == "0.13.0":
                     await old(theirs.format("x", number), "UniqueViolation")
                 assert (await app.reindex()).changed == 0, name
             assert [entry.key for entry in await app.find("i", start=value(2))] == ["2", "3"]
@@ -136,7 +134,7 @@ async def test_each_released_catalog_works_before_and_after_reindex(
 
 
 async def test_the_previous_release_maintains_new_catalogs(tmp_path: Path) -> None:
-    async with beside("0.12.0", tmp_path) as (kv, old):
+    async with beside("0.13.0", tmp_path) as (kv, old):
         program: dict[str, Any] = {"kv": kv, "Collection": Collection}
         exec(PROGRAM + OVERLOOKED, program)
         await old(f"exec({OVERLOOKED!r})")
@@ -160,75 +158,37 @@ def chores(name, type=None):
 """
 
 
-async def test_the_previous_release_never_leaves_out_a_record_with_none(tmp_path: Path) -> None:
-    async with beside("0.12.0", tmp_path) as (kv, old):
+async def test_workers_of_the_previous_release_share_an_index_of_several_fields(
+    tmp_path: Path,
+) -> None:
+    async with beside("0.13.0", tmp_path) as (kv, old):
         program: dict[str, Any] = {"kv": kv, "Collection": Collection}
         exec(PROGRAM + PAIRS, program)
         await old(f"exec({PAIRS!r})")
-        await old("chores('a').put_many({1: dict(user=7, due=1), 2: dict(user=7)})")
-        app = program["chores"]("a")
+
+        # What 0.13.0 has created needs no step.
+        await old("chores('dicts').put_many({1: dict(user=7, due=1), 2: dict(user=7)})")
+        await old("chores('models', Chore).put_many({n: Chore(user=7, due=n) for n in (1, 2)})")
+        for name in ("dicts", "models"):
+            await (app := program["chores"](name)).put(3, {"user": 7})
+            assert await app.count("i", prefix=(7,)) == 3
+            assert await old(f"chores({name!r}).count('i', prefix=(7,))") == "3"
+
+        # Its workers add a witness to an older index, and must still miss no record.
+        index = {"fields": ["user", "due"], "json": [{"key": "user"}, {"key": "due"}]}
+        index |= {"types": ["integer"] * 2, "complete": True}
+        await kv.put("collection:a", {"indexes": {"i": index}})
+        await old("(a := chores('a')).put(1, dict(user=7, due=1))")
+        assert await old("a.count('i', prefix=(7,))") == "1"
+        assert "i@witness" in (await kv.get_value("collection:a"))["indexes"]
+        await (app := program["chores"]("a")).put(2, {"user": 7})
+        assert await old("a.count('i', prefix=(7,))") == "2"
+        await old("a.put(3, dict(user=7)), a.put(1, dict(user=None))")
         with pytest.raises(IndexIncomplete, match="reindex"):
-            await app.delete_all("i", prefix=(7,))
-        await app.reindex()
-        catalog = await kv.get_value("collection:a")
-        for writer in ("chores('a')", "Collection(kv, 'a')"):
-            await old(f"{writer}.put(3, dict(user=7))", "IndexRequired")
-        await old("Collection(kv, 'a').reindex()")
-        assert await kv.get_value("collection:a") == catalog
-        assert await app.delete_all("i", prefix=(7,)) == 2
-
-        typed = program["chores"]("b", program["Chore"])  # It allows no None.
-        await typed.reindex()
-        await old("chores('b', Chore).put(1, Chore(user=7, due=1))")
-        assert await typed.count("i", prefix=(7,)) == 1
-
-
-@pytest.mark.parametrize(("kind", "user"), [("int", 7), ("str", "7"), ("UUID", str(UUID(int=7)))])
-async def test_a_large_index_of_the_previous_release_needs_no_step_without_none(
-    tmp_path: Path, kind: str, user: Any
-) -> None:
-    async with beside("0.12.0", tmp_path) as (kv, old):
-        source = "from uuid import UUID\n" + PAIRS.replace("(int, int)", f"({kind}, int)")
-        program: dict[str, Any] = {"kv": kv, "Collection": Collection}
-        exec(PROGRAM + source, program)
-        await old(f"exec({source!r})")
-        other, size = type(user)(str(user).replace("7", "8")), 4100 if kind == "int" else 10
-        await old(f"(a := chores('a')).put('first', dict(user={user!r}, due=0))")
-        await old(f"a.put_many({{n: dict(user={other!r}, due=n) for n in range({size})}})")
-        app = program["chores"]("a")
-
-        writes = old(f"for n in range(9): a.update(n, dict(user={user!r}))")
-        await asyncio.gather(writes, app.find("i", prefix=(user,), timeout=60))
-        await old(f"assert a.count('i', prefix=({user!r},)) == 10")
-        assert await app.count("i", prefix=(user,)) == 10
-        assert (await Paginator(kv, index="a:i").page(count=True)).count == size + 1
-
-        await old(f"a.put('z', dict(user={other!r}, due=None))")
-        assert await app.delete_all("i", prefix=(user,)) == 10
-        for _ in range(2):
-            with pytest.raises(IndexIncomplete, match="can lack"):
-                await app.find("i", prefix=(other,), timeout=60)
-            with pytest.raises(IndexIncomplete, match="can lack"):
-                await Paginator(kv, index="a:i").page()
-            await old("a.drop_index('i@witness')")  # The None is then older than the witness.
-        await app.reindex()
-        assert await app.count("i", prefix=(other,)) == size - 8
-
-
-async def test_the_witness_accepts_and_shows_each_record_of_the_previous_release(
-    tmp_path: Path,
-) -> None:
-    async with beside("0.12.0", tmp_path) as (kv, old):
-        await old("from kvorum.patterns import Index; pair = {'i': Index(('user', 'due'))}")
-        await old("def model(kind): return pydantic.create_model('M', user=kind, due=int | None)")
-        await old("Text, Number = model(str), model(int)")
-        await old("(texts := Collection(kv, 'a', indexes=pair, type=Text)).reindex()")
-        app = Collection(kv, "a", indexes={"i": Index(("user", "due"))})
-        assert await app.count("i", prefix=("7",)) == 0
-        await old("texts.put(1, Text(user='x' * 4000, due=1))")
-        await old("Collection(kv, 'a', indexes=pair, type=Number).put(2, Number(user=7, due=None))")
-        with pytest.raises(IndexIncomplete, match="can lack"):
-            await app.count("i", prefix=("7",))
+            await app.count("i", prefix=(7,))
+        await old("a.reindex()")
+        assert await app.count("i", prefix=(7,)) == 2
+        assert [one async for one in app.verify()] == []
 
 
 async def test_the_previous_release_cannot_omit_a_required_key(tmp_path: Path) -> None:
@@ -240,7 +200,7 @@ async def test_the_previous_release_cannot_omit_a_required_key(tmp_path: Path) -
         def from_scope(cls, data: Any) -> Any:
             return {"scopes": [data["scope"]]} if "scope" in data else data
 
-    async with beside("0.12.0", tmp_path) as (kv, old):
+    async with beside("0.13.0", tmp_path) as (kv, old):
         app = Collection(kv, "token", type=Token, indexes={"i": Index("scopes", type=str)})
         await app.reindex()
         await old("Collection(kv, 'token').put(1, dict(scope='read'))", "IndexRequired")

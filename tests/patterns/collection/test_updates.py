@@ -120,6 +120,27 @@ async def test_a_first_update_keeps_the_record_of_a_faster_client(
     assert ((await carts.get(1)).value, default) == ({"items": ["tea", "milk"]}, {"items": []})
 
 
+@pytest.mark.parametrize(
+    ("record", "change", "wanted"),
+    [
+        ({"a": {"x": 1}}, {"a.b": 2}, {"a": {"x": 1, "b": 2}}),
+        ({"a": {}}, {"a.b": 2}, {"a": {"b": 2}}),
+        ({"a": None}, {"a.b": 2}, {"a": {"b": 2}}),
+        ({"a": {"b": {}}}, {"a.b.c": 2}, {"a": {"b": {"c": 2}}}),
+        ({}, {"a": {"x": 1}, "a.b": 2}, {"a": {"x": 1, "b": 2}}),
+        ({"a": {}, "a.x": 1}, {"a.b": 2, "a.x": 3}, {"a": {"b": 2}, "a.x": 3}),
+        ({"a": 1}, {"a.b": 2}, {"a": 1, "a.b": 2}),
+        ({}, {"example.org": 2}, {"example.org": 2}),
+    ],
+)
+async def test_a_dot_leads_into_each_object_that_the_record_has(
+    memory: KV, record: Any, change: Any, wanted: Any
+) -> None:
+    await (things := Collection(memory, "thing")).put(1, record)
+    await things.update(1, change)
+    assert (await things.get(1)).value == wanted
+
+
 NESTED = {"profile": {"email": "new", "name": "new"}}
 
 

@@ -40,6 +40,7 @@ _PANELS: Final = {
         "rate-limit": "patterns.rate_limit:app",
         "session": "patterns.session:app",
         "cache": "patterns.cache:app",
+        "collection": "patterns.collection:app",
     },
     "Running nodes": {
         "node": "nodes.node_commands:node",

@@ -14,11 +14,11 @@ Modules:
     writer.py       `Catalogs`, for programs that write records without a definition
     catalog.py      reads and writes the catalog, and prepares each write
     query.py        searches, also those of `Paginator`
+    listing.py      reads the catalogs of all collections
     records.py      reads records by their keys
     bulk.py         writes and deletes many records
     reindexing.py   updates the index entries of all records
     redefinition.py chooses the definitions that `reindex` stores
-    gaps.py         finds the records that an older index leaves out for None
     amendments.py   the changes of a definition that need no `reindex`
     coverage.py     refuses a search that an index of an older form could answer wrongly
     samples.py      compares definitions with the entries of some records

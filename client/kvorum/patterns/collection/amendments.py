@@ -14,7 +14,7 @@ from kvorum.patterns.collection.definitions import Definition, Source
 from kvorum.patterns.collection.indexes import IndexedValue, field_of, values_of
 from kvorum.patterns.collection.model_fields import plain
 from kvorum.patterns.collection.rules import Rule, Value, entry_set
-from kvorum.patterns.collection.values import PLAIN, has_none
+from kvorum.patterns.collection.values import PLAIN
 from kvorum.patterns.shared.recurrence import occurs_again
 
 
@@ -56,8 +56,6 @@ def for_write(
     rule: Rule, stored: Definition, value: Value, entries: list[IndexedValue]
 ) -> Definition | None:
     """Return the definition that the catalog must have before this record is written, if any."""
-    if entries and has_none(entries[0].value) and stored.omits_nulls and not stored.has_gaps:
-        return replace(stored, has_gaps=True)
     if not (rule.is_owner and stored.json) or value.codec is JSON:
         return None
     if rule.may_differ and not _is_in_json(rule, value, entries):

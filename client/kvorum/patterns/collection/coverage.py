@@ -5,16 +5,27 @@ from contextlib import suppress
 from typing import Any, Final
 
 from kvorum.errors import InvalidArgument
+from kvorum.patterns.collection.definitions import Definition
 from kvorum.patterns.collection.rules import Rule
 from kvorum.patterns.collection.values import PLAIN, parts_of
 
 LACKS_FLOATS: Final = "has a nested field without a type, and can lack the records with a float"
+LACKS_NONE: Final = "has an older form, and can lack records with None in a later field"
 _OTHER_ORDER: Final = {
     *((own, stored) for own in ("decimal", "float", "time") for stored in (None, "text")),
     ("integer", "text"),
     ("text", "integer"),
 }
 """Pairs of the type of a model, and a type of the catalog that sorts its values wrongly."""
+
+
+def reason_to_reindex(stored: Definition) -> str | None:
+    """Return why some searches are refused, as far as the catalog shows that without a program."""
+    if not stored.complete:
+        return "is not complete"
+    if stored.may_have_gaps:
+        return LACKS_NONE
+    return LACKS_FLOATS if stored.omits_floats else None
 
 
 def problem_of(rule: Rule, bounds: Mapping[str, Any], *, is_count: bool) -> str | None:
@@ -37,7 +48,9 @@ def problem_of(rule: Rule, bounds: Mapping[str, Any], *, is_count: bool) -> str 
     for at, defaults in rule.other_defaults.items():
         if at >= len(exact) or _is_among(rule, at, exact[at], defaults):
             return "does not have the default of the model"
-    return LACKS_FLOATS if can_select_float(rule, bounds) else None
+    if can_select_float(rule, bounds):
+        return LACKS_FLOATS
+    return LACKS_NONE if _can_select_gap(rule, bounds) else None
 
 
 def can_select_float(rule: Rule, bounds: Mapping[str, Any]) -> bool:
@@ -54,8 +67,13 @@ def can_select_float(rule: Rule, bounds: Mapping[str, Any]) -> bool:
     return bool(untyped)
 
 
-def can_select_none(bounds: Mapping[str, Any], last: int) -> bool:
-    """False for a whole tuple, and for a range that compares only the last field."""
+def _can_select_gap(rule: Rule, bounds: Mapping[str, Any]) -> bool:
+    """False for a model without None, a whole tuple, and a range of only the last field."""
+    stored, last = rule.stored, len(rule.stored.types) - 1
+    if not stored.may_have_gaps:
+        return False
+    if rule.model and not (stored.has_gaps or any(one.is_optional for one in rule.model[1:])):
+        return False
     if "value" in bounds:
         return None in parts_of(bounds["value"])
     low, high = (parts_of(bounds.get(one, bounds.get("prefix"))) for one in ("start", "end"))

@@ -52,9 +52,7 @@ def _codec_name(value_type: Any) -> str:
 def _for_model(own: Definition, shape: Shape, name: str) -> Declaration:
     fields = tuple(field_in(shape, one) for one in own.fields or ())
     types = tuple(given or field.type for given, field in zip(own.types, fields, strict=True))
-    # If no later field can be None, version 0.12.0 computes the right entries too.
-    not_null = own.has_nulls and not any(one.is_optional for one in fields[1:])
-    own = replace(own, types=types, has_nulls=own.has_nulls and not not_null, not_null=not_null)
+    own = replace(own, types=types)
     if any(map(_needs_model, fields, types, strict=False)):
         return Declaration(replace(own, codec=name), fields, may_differ=True)
     sources = tuple(

@@ -99,15 +99,13 @@ class Definition:
     unproven: tuple[Source, ...] | None = None
     """Where the fields of an open index probably are."""
     has_nulls: bool = False
-    """Whether a record with None in a later field gets an entry."""
+    """Whether every writer gives a record with None in a later field its entry."""
     has_gaps: bool = False
     """Whether such a record without an entry may exist."""
     not_null: bool = False
-    """Whether a model allows no None in the later fields, so that they need no such entries."""
+    """Instead of `has_nulls`: no such record existed, and a writer that omits one sets `gaps`."""
     omits_floats: bool = False
-    """Whether a nested field lacks both a type and `mixed`, so that 0.12.0 skips its floats."""
-    is_checked: bool = False
-    """In a witness: whether each such record without an entry has one in the witness."""
+    """Whether a nested field lacks both a type and `mixed`. Its floats can then lack entries."""
     complete: bool = False
     was_complete: bool = False
     """It is being repaired or rebuilt, and programs still rely on its unique values."""
@@ -152,7 +150,6 @@ class Definition:
             has_gaps=bool(body.get("gaps")),
             not_null=bool(body.get("not_null")),
             omits_floats=omits_floats,
-            is_checked=bool(body.get("checked")),
             complete=bool(stored.get("complete")),
             was_complete=bool(stored.get("was_complete")),
         )
@@ -173,7 +170,6 @@ class Definition:
             ignore_case=self.ignore_case or None,
             gaps=self.has_gaps or None,
             not_null=self.not_null or None,
-            checked=self.is_checked or None,
         )
         if self.has_nulls:
             body = {"fields": [_WRAPPER_OF_NULLS], "codec": body}
@@ -201,12 +197,9 @@ class Definition:
         return not (self.complete or self.was_complete)
 
     @property
-    def omits_nulls(self) -> bool:
-        return not self.has_nulls and len(self.fields or ()) > 1
-
-    @property
     def may_have_gaps(self) -> bool:
-        return self.has_gaps or (self.omits_nulls and not self.not_null)
+        is_older = len(self.fields or ()) > 1 and not (self.has_nulls or self.not_null)
+        return self.has_gaps or is_older
 
     @property
     def has_dot(self) -> bool:

@@ -15,17 +15,16 @@ from kvorum.errors import IndexIncomplete, InvalidArgument, PermissionDenied
 from kvorum.patterns.collection import coverage
 from kvorum.patterns.collection.bounds import Bounds, in_other_class
 from kvorum.patterns.collection.catalog import Catalog
-from kvorum.patterns.collection.gaps import Gaps
 from kvorum.patterns.collection.rules import Rule
 from kvorum.patterns.collection.values import TYPED, encode, parts_of, stored_parts, time_mismatch
 from kvorum.patterns.collection.versions import Version
-from kvorum.toolkit import Deadline, enter_event_loop
+from kvorum.toolkit import Deadline
 from kvorum.toolkit._rows import Rows, read_rows
 
 Arguments = dict[str, Any]
 
-_Plan = tuple[Version, Arguments, Gaps | None]
-"""How to search under a version of the catalog: the selection, and the gaps that it could have."""
+_Plan = tuple[Version, Arguments]
+"""A version of the catalog, and the selection of a search under it."""
 
 
 class _Unplanned(Exception):
@@ -61,17 +60,9 @@ class Searches:
             has_only_json = bool(rule.stored.json and rule.model and not rule.may_differ)
             try:
                 converted = Bounds(rule, bounds, has_only_json=has_only_json).converted
-                selection = catalog.schema.selection(name, **converted)
+                return version, catalog.schema.selection(name, **converted)
             except InvalidArgument as error:
                 raise InvalidArgument(error.message + rule.contradiction) from None
-            stored, is_not_null = rule.stored, rule.own and rule.own.not_null
-            may_lack = stored.may_have_gaps and (stored.has_gaps or not is_not_null)
-            last = len(stored.types) - 1
-            if not (version.revision and may_lack and coverage.can_select_none(bounds, last)):
-                return version, selection, None
-            codec = codec_of(catalog.type)
-            gaps = Gaps(catalog, version, rule, selection, codec=codec, deadline=deadline)
-            return version, selection, gaps
 
         with catalog.naming_prefixes("--read"):
             while True:
@@ -127,7 +118,7 @@ async def list_index(
 
     def plan_for(version: Version) -> _Plan:
         if (stored := version.indexes.get(name)) is None:
-            return version, bounds, None
+            return version, bounds
         if not stored.complete:
             raise _incomplete(catalog, name)
         rule, selection = Rule(catalog.schema, name, stored, None), bounds
@@ -139,50 +130,41 @@ async def list_index(
                 raise rule.incomplete(coverage.LACKS_FLOATS)
             converted = Bounds(rule, texts).converted
             selection = bounds | {side: encode(bound, name) for side, bound in converted.items()}
-        if not (stored.may_have_gaps and bounds.get("value") is None):
-            return version, selection, None
-        gaps = Gaps(catalog, version, rule, selection, codec=codec, deadline=deadline)
-        return version, selection, gaps
+        if stored.may_have_gaps and bounds.get("value") is None:
+            raise rule.incomplete(coverage.LACKS_NONE)
+        return version, selection
 
     rows, version = await _read(catalog, plan_for, deadline, options)
-    # Another name can be an index that the program maintains itself, on other keys.
-    is_unknown = version.revision and name not in version.indexes
-    if is_unknown and rows.index_values(catalog.schema.prefix):
-        raise _incomplete(catalog, name)
+    if version.revision and name not in version.indexes:
+        # The name can also be that of an index that the program maintains itself, on other keys.
+        index = catalog.schema.stored_name(name)
+        found = rows or await read_rows(
+            catalog.kv, deadline.left(), index=index, limit=1, keys_only=True
+        )
+        if found.index_values(catalog.schema.prefix):
+            raise _incomplete(catalog, name)
     return rows.page(codec)
 
 
 async def _read(
     catalog: Catalog, plan_for: Callable[[Version], _Plan], deadline: Deadline, options: Arguments
 ) -> tuple[Rows, Version]:
-    """Read a page, and the version of the catalog at its revision, usually in one call.
-
-    Raises if the page can lack a gap.
-    """
+    """Read a page, and the version of the catalog at its revision, usually in one call."""
     read = partial(read_rows, catalog.kv, companion=catalog.key, **options)
     while True:
         try:
-            known, selection, gaps = plan_for(catalog.version or Version())
+            known, selection = plan_for(catalog.version or Version())
         except IndexIncomplete, InvalidArgument:  # Only a fresh version may refuse a search.
-            known, selection, gaps = plan_for(await catalog.read(deadline))
-        witnesses = gaps.witnesses if gaps else []
+            known, selection = plan_for(await catalog.read(deadline))
         try:
-            rows = await read(timeout=deadline.left(), witnesses=witnesses, **selection)
+            rows = await read(timeout=deadline.left(), **selection)
         except InvalidArgument:  # A cursor can belong to the bounds of a newer version.
             if plan_for(await catalog.read(deadline))[1] == selection:
                 raise
             continue
-        if (version := catalog.adopt(rows.companion())) is not known:
-            _, needed, gaps = plan_for(version)
-            if needed != selection or (gaps and gaps.is_checked and gaps.witnesses != witnesses):
-                continue
-        if gaps and not gaps.is_checked:
-            await enter_event_loop()
-            if await gaps.check(rows.revision):
-                continue
-        elif gaps and rows.has_gap:
-            raise gaps.found()
-        return rows, version
+        version = catalog.adopt(rows.companion())
+        if version is known or plan_for(version)[1] == selection:
+            return rows, version
 
 
 def _check_fit(rule: Rule, given: Arguments, found: Rows, *, checks_all: bool) -> None:

@@ -97,9 +97,7 @@ class Redefinition:
             deadline = Deadline.of(self._catalog.kv, self._timeout)
             found = await resolved(self._catalog.kv, rule, self._codec, dict, deadline)
             new = (found.stored if stored.is_open else stored).with_checks_of(own)
-        has_nulls = own.has_nulls or stored.has_nulls or stored.has_gaps
-        not_null = (own.not_null or stored.not_null) and not has_nulls
-        return replace(new, has_nulls=has_nulls, not_null=not_null, omits_floats=False)
+        return replace(new, has_nulls=own.has_nulls, not_null=False, omits_floats=False)
 
     def _has_successor(self, rule: Rule) -> bool:
         """Whether the program has the same index under a new name, as in a rolling deploy."""

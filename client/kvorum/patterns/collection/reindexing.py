@@ -48,7 +48,7 @@ from kvorum.patterns.collection.factories import with_generated_fields
 from kvorum.patterns.collection.indexes import IndexedValue, Schema
 from kvorum.patterns.collection.redefinition import TWIN, Redefinition, TwinsNeeded, naming_record
 from kvorum.patterns.collection.rules import Value
-from kvorum.patterns.collection.versions import WITNESS, Version
+from kvorum.patterns.collection.versions import Version
 from kvorum.toolkit import Deadline, check_timeout, enter_event_loop
 
 PAGE_RECORDS: Final = 256
@@ -394,10 +394,7 @@ async def differences(known: Catalog, codec: Codec[Any]) -> AsyncIterator[Differ
         with naming_record(schema, entry.key):
             _, computed = await catalog.prepare(value, deadline, entry.index_entries, trusted=None)
         wanted = schema.entries_of(computed, entry.index_entries)
-        wanted, stored = (
-            [one for one in entries if not one.index.endswith(WITNESS)]
-            for entries in (wanted, entry.index_entries)
-        )
+        stored = entry.index_entries
         missing = [indexed for indexed in wanted if indexed not in stored]
         surplus = [indexed for indexed in stored if indexed not in wanted]
         if missing or surplus:

@@ -16,7 +16,6 @@ from kvorum.patterns.collection.declarations import Declaration
 from kvorum.patterns.collection.definitions import REQUIRED, Definition, Source, Unchecked
 from kvorum.patterns.collection.indexes import IndexedValue, Schema, field_of, is_hidden, values_of
 from kvorum.patterns.collection.values import encode, has_none
-from kvorum.patterns.collection.versions import WITNESS
 from kvorum.patterns.shared.recurrence import occurs_again
 
 _SCALARS: Final = frozenset((str, int, bool, float, type(None)))
@@ -147,10 +146,8 @@ class Rule:
         is_same = self.is_defined or (has_alias and given.encodes_like(stored))
         return is_same and given.unique == stored.unique
 
-    def incomplete(
-        self, problem: str = "does not have all records", other_way: str = ""
-    ) -> IndexIncomplete:
-        name, advice = self.schema.name, self.contradiction or f": {other_way}call reindex first"
+    def incomplete(self, problem: str = "does not have all records") -> IndexIncomplete:
+        name, advice = self.schema.name, self.contradiction or ": call reindex first"
         message = f"the index {self.name!r} of {name!r} {problem}{advice}"
         return IndexIncomplete(message, collection=name, index=self.name)
 
@@ -185,11 +182,11 @@ class Rule:
         if self.is_certain:
             with suppress(IndexRequired):
                 return self._by_catalog(value, kept)
-        given = (one for one in kept if one.index.removesuffix(WITNESS) == self.index)
+        given = (one for one in kept if one.index == self.index)
         return [IndexedValue(self.name, str(one.value), one) for one in given]
 
     def entries_in(self, stored: Iterable[IndexEntry]) -> set[IndexEntry]:
-        """Those of the entries of a record that belong to this index, and not to its witness."""
+        """Those of the entries of a record that belong to this index."""
         return {one for one in stored if one.index == self.index}
 
     def _by_program(self, value: Value, kept: Iterable[IndexEntry]) -> list[IndexedValue]:
@@ -291,13 +288,10 @@ class Rule:
             raise
 
     def _encode(self, values: list[Any], unchecked: Unchecked | None = None) -> list[IndexedValue]:
-        """If the index has no entries with None, such an entry goes to its witness (gaps.py)."""
         found: dict[str, IndexedValue] = {}
         for value in values:
             text = encode(self.definition.convert(value, self.name, unchecked), self.name)
-            is_whole = not has_none(value)
-            index = self.index + WITNESS if not is_whole and self.stored.omits_nulls else self.index
-            entry = IndexEntry(index, text, self.stored.unique and is_whole)
+            entry = IndexEntry(self.index, text, self.stored.unique and not has_none(value))
             found[text] = IndexedValue(self.name, value, entry)
         return list(found.values())
 

@@ -24,7 +24,7 @@ from kvorum.codecs import (
     shape_of,
 )
 from kvorum.errors import DecodeError, InvalidArgument
-from kvorum.patterns.collection.indexes import field_of, has_nested
+from kvorum.patterns.collection.indexes import field_of
 from kvorum.patterns.collection.model_fields import field_in
 from kvorum.patterns.collection.rules import Value
 
@@ -161,13 +161,14 @@ def _with_key(document: Any, path: str, value: Any, *, may_add: bool) -> dict[st
 def with_paths(value: Any, fields: Mapping[Any, Any], paths: set[str] | None) -> Any:
     """Return a copy of a record with new values of fields, which can be nested.
 
-    A mapping gets flat keys, unless one of the names with the same first part is a nested field.
+    A mapping gets a flat key only if it lacks the parent, and no index reads the nested field.
     """
     dotted = [name for name in fields if isinstance(value, Mapping) and _may_be_path(value, name)]
     heads = {
-        name.partition(".")[0]
+        head
         for name in dotted
-        if has_nested(value, name) or any(f"{one}.".startswith(f"{name}.") for one in paths or ())
+        if _is_parent(fields.get(head := name.partition(".")[0], value.get(head, ...)))
+        or any(f"{one}.".startswith(f"{name}.") for one in paths or ())
     }
     flat = {name: fields[name] for name in dotted if name.partition(".")[0] not in heads}
     if flat and paths is None:
@@ -184,6 +185,8 @@ def _with_nested(value: Any, fields: Mapping[Any, Any], paths: set[str] | None) 
     for head, group in groups.items():
         old = value.get(head) if isinstance(value, Mapping) else getattr(value, head, None)
         inner, start = flat.get(head, old), f"{head}."
+        if inner is None and isinstance(value, Mapping) and (head in value or head in flat):
+            inner = {}
         below = paths and {one.removeprefix(start) for one in paths if one.startswith(start)}
         if isinstance(inner, Mapping) or is_model(inner) or dataclasses.is_dataclass(inner):
             flat[head] = _with_nested(inner, group, below)
@@ -196,6 +199,11 @@ def _with_nested(value: Any, fields: Mapping[Any, Any], paths: set[str] | None) 
         else:
             raise InvalidArgument(f"{head!r} is not an object, so it cannot get a nested field")
     return _with_fields(value, flat)
+
+
+def _is_parent(field: object) -> bool:
+    """Whether a dot leads into this field. None stands for an object that is still empty."""
+    return field is None or isinstance(field, Mapping)
 
 
 def _has_flat(value: Any, start: str) -> bool:

@@ -7,10 +7,10 @@ from typing import Any, Final, Self
 from kvorum.codecs import JSON, decode_value
 from kvorum.entry import Entry
 from kvorum.errors import DecodeError
-from kvorum.patterns.collection.definitions import Definition, Source
+from kvorum.patterns.collection.definitions import Definition
 
-WITNESS: Final = "@witness"
-"""The end of the name of a witness (gaps.py)."""
+_WITNESS: Final = "@witness"
+"""The end of the name of a helper index of version 0.13.0. Nobody has to maintain or keep it."""
 
 
 @dataclass(frozen=True)
@@ -51,13 +51,8 @@ class Version:
         return cls(entry.revision, indexes, frozenset(building), run, entry.value)
 
     def dump(self) -> dict[str, Any]:
-        """Leaves out the witnesses whose indexes have changed."""
         building = {name: self.indexes[name].brief() for name in sorted(self.building)}
-        indexes = {
-            name: index.dump()
-            for name, index in self.indexes.items()
-            if not name.endswith(WITNESS) or self.witness(name.removesuffix(WITNESS))
-        }
+        indexes = {name: index.dump() for name, index in self.indexes.items()}
         run = None if self.run is None else {"indexes": building, **self.run}
         return {"indexes": indexes, "reindexing": run}
 
@@ -67,24 +62,8 @@ class Version:
         return {
             name: index
             for name, index in self.indexes.items()
-            if (index.complete or name in self.building) and not name.endswith(WITNESS)
+            if index.complete or name in self.building
         }
-
-    def new_witness(self, name: str) -> Definition | None:
-        """None if the index needs no witness, or if not every writer could compute it."""
-        index = self.indexes.get(name)
-        if not (index and index.complete and index.may_have_gaps and index.json and index.fields):
-            return None
-        # The empty second part makes the entries tuples, which begin like those of the index.
-        sources = index.json[0]._replace(is_lenient=bool(index.types[0])), Source(WITNESS, ("",))
-        fields, types = index.fields[:1] * 2, (index.types[0], None)
-        return Definition(False, fields, types, index.ignore_case, sources, complete=True)
-
-    def witness(self, name: str) -> Definition | None:
-        """The stored witness, if it was made for the index as it is defined in this version."""
-        found = self.indexes.get(name + WITNESS)
-        as_new = found and replace(found, has_gaps=False, is_checked=False)
-        return found if as_new == self.new_witness(name) else None
 
     def with_index(self, name: str, index: Definition) -> Self:
         return replace(self, indexes={**self.indexes, name: index})
@@ -98,4 +77,5 @@ class Version:
 
 
 def _indexes_in(stored: dict[str, Any]) -> dict[str, Definition]:
-    return {name: Definition.parse(one) for name, one in (stored.get("indexes") or {}).items()}
+    each = (stored.get("indexes") or {}).items()
+    return {name: Definition.parse(one) for name, one in each if not name.endswith(_WITNESS)}

@@ -6,7 +6,6 @@ import { checkName, entryOf, fromJson, prefixRange, toJson, utf8 } from "../enco
 import { KvorumError } from "../errors.js";
 import type { IndexEntry, Record as StoredRecord } from "../generated/kvorumpb/v1/command.js";
 import { typeOf } from "../json.js";
-import { performance } from "../timers.js";
 import {
   amended,
   declare,
@@ -14,21 +13,11 @@ import {
   describe,
   fits,
   type Indexes,
-  isWitnessOf,
   parse,
   type StoredDefinition,
   valuesOf,
-  WITNESS,
-  witnessFor,
 } from "./index-definitions.js";
-import { Gaps } from "./index-gaps.js";
-import {
-  inOtherClass,
-  maySelectFloat,
-  maySelectNull,
-  type Selection,
-  selection,
-} from "./index-search.js";
+import { inOtherClass, maySelectFloat, maySelectNull, selection } from "./index-search.js";
 import type { IndexType } from "./index-types.js";
 import { type IndexRange, type IndexValue, NULL, partsOf } from "./index-values.js";
 
@@ -37,6 +26,8 @@ export type { Index } from "./index-definitions.js";
 /** The limits of the store for the index entries of one record. */
 const MAX_ENTRIES = 64;
 const MAX_VALUE_BYTES = 4096;
+/** The end of the name of a helper index of version 0.13.0. Nobody has to maintain or keep it. */
+const WITNESS = "@witness";
 
 type Definitions = Record<string, StoredDefinition>;
 type Content = { indexes?: Definitions | null; reindexing?: { indexes?: Definitions } | null };
@@ -53,8 +44,6 @@ type Rule<T> = {
   resolved?: Definition;
   /** Whether the program declares unique values, but other records may have the same. */
   isUnenforced?: boolean;
-  /** The index that has the records which this one leaves out (index-gaps.ts). */
-  witness?: Definition;
 };
 
 /** The catalog has changed, so the write must read it again. */
@@ -66,7 +55,6 @@ export class Catalog<T> {
   readonly revision: bigint;
   private readonly content: Content;
   private readonly rules = new Map<string, Rule<T>>();
-  private readonly steps = new Map<string, Promise<boolean | undefined>>();
   private mayWrite = true;
 
   constructor(
@@ -78,12 +66,8 @@ export class Catalog<T> {
     this.revision = record?.revision ?? 0n;
     this.content = record ? entryOf<Content>(record).value : {};
     if (typeOf(this.content) !== "Object") throw new TypeError(`${record!.key} is not a catalog`);
-    const stored = binding(this.content);
-    for (const [index, one] of stored) {
-      if (index.endsWith(WITNESS)) continue;
-      const [definition, witness] = [parse(one), parse(stored.get(index + WITNESS) ?? {})];
-      const fitting = isWitnessOf(definition, witness) ? witness : undefined;
-      this.rules.set(index, { definition, witness: fitting });
+    for (const [index, one] of binding(this.content)) {
+      if (!index.endsWith(WITNESS)) this.rules.set(index, { definition: parse(one) });
     }
     for (const [index, own] of Object.entries(indexes)) {
       const declared = { ...parse(declare(own)), complete: false, isNew: true };
@@ -133,12 +117,20 @@ export class Catalog<T> {
           "float: call Python's reindex",
       );
     }
+    let selected;
     try {
-      return { index: `${this.name}:${index}`, ...selection(definition, wanted, own) };
+      selected = selection(definition, wanted, own);
     } catch (error) {
       const kind = error instanceof RangeError ? RangeError : TypeError;
       throw new kind(`the index "${index}" refuses this search: ${(error as Error).message}`);
     }
+    if (definition.mayHaveGaps && maySelectNull(definition, selected)) {
+      throw new Error(
+        `the index "${index}" has an older form, and can lack records with null in a later field: ` +
+          "call Python's reindex",
+      );
+    }
+    return { index: `${this.name}:${index}`, ...selected };
   }
 
   /** Returns the stored bounds for "42" instead of 42 and the reverse, if a field has no type. */
@@ -148,91 +140,6 @@ export class Catalog<T> {
     const other = selection(definition, inOtherClass(definition, wanted), own);
     const isSame = isDeepStrictEqual(other, selection(definition, wanted, own));
     return isSame ? undefined : { index: `${this.name}:${index}`, ...other };
-  }
-
-  /** Whether the search can select null in a later field, and such records can lack entries. */
-  maySelectGap(index: string, selected: Selection): boolean {
-    const { definition } = this.rules.get(index)!;
-    return definition.mayHaveGaps && maySelectNull(definition, selected);
-  }
-
-  /** Returns where the node must look for a gap. Undefined if the search needs no checked witness. */
-  witnesses(index: string, selected: Selection) {
-    const { witness } = this.rules.get(index)!;
-    if (!(witness?.isChecked && this.maySelectGap(index, selected))) return undefined;
-    return this.gaps(index).inWitness(witness, selected);
-  }
-
-  /**
-   * Takes part in the check, and returns true once the catalog has changed. A program that cannot
-   * store the check looks at one page instead, and returns false if this revision had no gap.
-   */
-  async checkGaps(index: string, revision: bigint, end: number): Promise<boolean> {
-    const [{ definition, witness }, gaps] = [this.rules.get(index)!, this.gaps(index)];
-    if (!witness?.hasGaps) {
-      for (let hasChanged; (hasChanged = await this.sharedStep(index, gaps)) !== undefined;) {
-        if (performance.now() > end) {
-          throw gapError(index, "is still being checked for", "repeat the search, or ");
-        }
-        if (hasChanged) return true;
-      }
-      const page = await gaps.inPage(revision > 0n ? { revision } : {}).catch(ignoreDenial);
-      if (page && !page.hasGaps && !page.cursor) return false;
-      if (page && !page.hasGaps && witnessFor(definition)) {
-        const otherWay = `search it once as a user who may write ${catalogKey(this.name)}, or `;
-        throw gapError(index, "has not been checked for", otherWay);
-      }
-    }
-    throw gapError(index, "can lack");
-  }
-
-  private gaps(index: string): Gaps {
-    const { definition, own } = this.rules.get(index)!;
-    const reading = definition.isOpen ? readings(definition)[0] : definition;
-    return new Gaps(this.kv, this.name, index, (record) => {
-      if (!isRecord(this.name, record)) return false;
-      try {
-        return valuesOf(reading, fromJson(record.value), own).length > 0;
-      } catch {
-        return true;
-      }
-    });
-  }
-
-  /**
-   * Returns whether the catalog has changed, or undefined if this program cannot store the check.
-   * Searches pile up while they wait, so they share each step.
-   */
-  private sharedStep(index: string, gaps: Gaps): Promise<boolean | undefined> {
-    const run = async () => {
-      if (!(await this.advanceCheck(index, gaps))) return undefined;
-      return (await this.kv.get(catalogKey(this.name)))?.revision !== this.revision;
-    };
-    const step = this.steps.get(index) ?? run().finally(() => this.steps.delete(index));
-    this.steps.set(index, step);
-    return step;
-  }
-
-  /** Returns false if this program cannot store the check. */
-  private async advanceCheck(index: string, gaps: Gaps): Promise<boolean> {
-    const { witness } = this.rules.get(index)!;
-    const created = witnessFor(parse(this.stored(index))); // without the types of this program
-    if (!created || !this.mayWrite) return false;
-    const store = (result = {}) => this.store(index + WITNESS, { ...created, ...result });
-    try {
-      if (witness) {
-        await gaps.step(this.revision, (found) => store({ gaps: found, checked: !found }));
-      } else {
-        await store();
-      }
-    } catch (error) {
-      if (error instanceof CatalogChanged) return true;
-      // A store that is full must still answer searches.
-      if (!(error instanceof KvorumError)) throw error;
-      this.mayWrite = error.reason !== "PERMISSION_DENIED";
-      return false;
-    }
-    return this.mayWrite;
   }
 
   /** Returns the entries of a record that was read back from JSON. Usually needs no call. */
@@ -249,13 +156,11 @@ export class Catalog<T> {
       if (definition.isOpen) rule.resolved ??= await this.resolve(index, rule);
       if (own?.values) await this.checkValues(index, rule, record);
       const reading = rule.resolved ?? definition;
-      let isLeftOut = false;
       try {
         for (const value of valuesOf(reading, record, own)) {
           const hasNull = value[0] === 0 && partsOf(value).includes(NULL);
-          isLeftOut = hasNull && definition.omitsNulls;
-          const stored = `${this.name}:${index}${isLeftOut ? WITNESS : ""}`;
-          entries.push({ index: stored, value, unique: definition.unique && !hasNull });
+          const unique = definition.unique && !hasNull;
+          entries.push({ index: `${this.name}:${index}`, value, unique });
         }
       } catch (error) {
         if (own?.values && !definition.json) throw error;
@@ -264,12 +169,6 @@ export class Catalog<T> {
           `"${this.name}" needs the index "${index}", whose entries this program cannot compute ` +
             `(${(error as Error).message}): correct the record, define the index, or call ` +
             `Python's drop_index${contradiction}`,
-        );
-      }
-      if (isLeftOut && !parse(this.stored(index)).hasGaps) {
-        await this.store(index, amended(this.stored(index), { gaps: true }));
-        throw new TypeError(
-          `the index "${index}" needs Python's reindex for null in a later field`,
         );
       }
     }
@@ -352,12 +251,6 @@ export class Catalog<T> {
 }
 
 export const catalogKey = (collection: string) => utf8(`collection:${collection}`);
-
-export const gapError = (index: string, problem: string, otherWay = "") =>
-  new Error(
-    `the index "${index}" ${problem} records with null in a later field: ${otherWay}call ` +
-      "Python's reindex",
-  );
 
 /** A key such as `user:1:profile` is no record of the collection, unless it is in an index. */
 export function isRecord(name: string, { key, indexEntries }: StoredRecord): boolean {

@@ -33,17 +33,16 @@ import {
   unescapePart,
   utf8,
 } from "../encoding.js";
-import { clientError, hasReason } from "../errors.js";
+import { hasReason } from "../errors.js";
 import type { IndexEntry } from "../generated/kvorumpb/v1/command.js";
 import { typeOf } from "../json.js";
-import { performance } from "../timers.js";
 import {
   checkTransaction,
   DEFAULT_ATTEMPTS,
   type Transaction,
   untilCommitted,
 } from "../transaction.js";
-import { Catalog, CatalogChanged, catalogKey, gapError } from "./catalog.js";
+import { Catalog, CatalogChanged, catalogKey } from "./catalog.js";
 import { checkOwn, checkReserved, isOwn, RESERVED } from "./collection-names.js";
 import { type FieldIndex, hasNull, type Index, type Indexes } from "./index-definitions.js";
 import {
@@ -62,9 +61,6 @@ export { type FieldIndex, type Index, type IndexRange, type IndexValue, indexVal
 
 /** Matches a time in an index value, whether it was a Date or text. */
 const TIME = /\d{4}-?\d\d-?\d\dT\d\d/;
-
-/** How long a search takes part in the check of an older index (index-gaps.ts). */
-const CHECK_MS = 10_000;
 
 /** The catalog checks the fields and the types. */
 const INDEX = options({
@@ -93,16 +89,6 @@ type Put = { key: Buffer; value: Buffer; indexEntries: IndexEntry[]; metadata?: 
 
 function ignoreChange(error: unknown): void {
   if (!(error instanceof CatalogChanged)) throw error;
-}
-
-function oldNode(): never {
-  const message = "a node of the cluster is older than this client: upgrade all nodes first";
-  throw clientError("INVALID_ARGUMENT", message);
-}
-
-function explainOldNode(error: Error): never {
-  if (error.message.includes("a field that this version does not know")) oldNode();
-  throw error;
 }
 
 export class Collection<T> {
@@ -320,7 +306,7 @@ export class Collection<T> {
     const [kv, prefix] = [this.kv.within(given[0]), utf8(`${this.name}:`)];
     const request = { prefix, countCollection, snapshot: true, pageSize: MAX_PAGE_RECORDS };
     for (let [count, pageToken] = [0, ""]; ;) {
-      const page = await kv.list({ ...request, pageToken }).catch(explainOldNode);
+      const page = await kv.list({ ...request, pageToken });
       if (countCollection) count += Number(page.count);
       else count += page.records.filter((one) => isOwn(this.name, one)).length;
       if (!(pageToken = page.nextPageToken)) return count;
@@ -429,7 +415,6 @@ export class Collection<T> {
     this.declaredIndex(name);
     checkSearch(wanted);
     const companionKey = catalogKey(this.name);
-    const end = performance.now() + CHECK_MS;
     for (;;) {
       let index;
       try {
@@ -438,36 +423,27 @@ export class Collection<T> {
         // A search is refused only because of a version that it has read itself.
         index = (await this.readCatalog(kv)).select(name, wanted);
       }
-      const [witnesses, known] = [this.catalog.witnesses(name, index), this.catalog.revision];
+      const known = this.catalog.revision;
       const selection = { ...index, distinct: !index.value, companionKey };
       let page;
       try {
-        page = await kv.list({ index: selection, witnesses, ...options }).catch(explainOldNode);
+        page = await kv.list({ index: selection, ...options });
       } catch (error) {
         // A cursor can belong to the bounds of a newer version.
         const fresh = hasReason(error, "INVALID_PAGE_TOKEN") && (await this.readCatalog(kv));
         if (!fresh || isDeepStrictEqual(index, fresh.select(name, wanted))) throw error;
         continue;
       }
-      const record = page.companion ?? oldNode();
+      const record = page.companion!;
       if (!record.revision) await this.readCatalog(kv);
       else if (record.revision !== this.catalog.revision) {
         this.catalog = new Catalog(this.kv, this.name, this.indexes, record);
       }
       // A page that was merged from partitions has the revision -1.
-      const catalog = this.catalog;
-      const { revision } = catalog;
+      const { revision } = this.catalog;
       if (page.revision < 0 ? revision !== known : revision > page.revision) continue;
-      const isCurrent = isDeepStrictEqual(index, this.catalog.select(name, wanted));
-      if (!isCurrent) continue;
-      const [found, needed] = [[page, index] as const, catalog.witnesses(name, index)];
-      if (!catalog.maySelectGap(name, index)) return found;
-      if (!needed) {
-        if (!(await kv.limited(() => catalog.checkGaps(name, page.revision, end)))) return found;
-      } else if (isDeepStrictEqual(needed, witnesses)) {
-        if (page.hasGap) throw gapError(name, "can lack");
-        return found;
-      }
+      if (isDeepStrictEqual(index, this.catalog.select(name, wanted)))
+        return [page, index] as const;
     }
   }
 

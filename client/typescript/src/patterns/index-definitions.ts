@@ -52,7 +52,6 @@ export type StoredDefinition = {
   unproven?: Source[] | null;
   gaps?: boolean | null;
   not_null?: boolean | null;
-  checked?: boolean | null;
   misread_model?: string | null;
   codec?: string | StoredDefinition | null;
 };
@@ -62,8 +61,6 @@ export type Definition = ReturnType<typeof parse>;
 /** A client that does not know a wrapper cannot compute the index, and refuses to write. */
 const WRAPPER = "@0.7.0";
 const WRAPPER_OF_NULLS = "@0.13.0";
-/** The end of the name of a witness (index-gaps.ts). */
-export const WITNESS = "@witness";
 
 const contentOf = ({ codec }: StoredDefinition) =>
   (typeof codec === "object" && codec) || undefined;
@@ -80,7 +77,7 @@ export function parse(stored: StoredDefinition) {
   const body = hasNulls ? contentOf(outer)! : outer;
   const types = body.types ?? body.fields?.map(() => null) ?? [];
   const json = body.misread_model ? (body.json ?? body.unproven) : body.json;
-  const omitsNulls = !hasNulls && (body.fields?.length ?? 0) > 1;
+  const isOlder = (body.fields?.length ?? 0) > 1 && !hasNulls && !body.not_null;
   const isTime = (i: number) => json?.[i]?.time || json?.[i]?.hidden_time;
   return {
     unique: Boolean(stored.unique),
@@ -91,53 +88,11 @@ export function parse(stored: StoredDefinition) {
     ignoreCase: Boolean(body.ignore_case),
     json,
     unproven: body.unproven,
-    /** Whether a record with null in a later field gets no entry. */
-    omitsNulls,
-    /** Whether such a record without an entry may exist. */
-    hasGaps: Boolean(body.gaps),
-    /** Whether that is so, or a writer of 0.12.0 can add one. */
-    mayHaveGaps: Boolean(body.gaps || (omitsNulls && !body.not_null)),
-    /** In a witness: whether each such record has an entry in it. */
-    isChecked: Boolean(body.checked),
+    /** Whether a record with null in a later field can lack its entry. */
+    mayHaveGaps: Boolean(body.gaps) || isOlder,
     /** Whether no declaration says where the fields are stored, as in a catalog of 0.5.0. */
     isOpen: Boolean(body.fields && !json && !body.codec),
   };
-}
-
-/** Returns a new witness, unless the index needs none, or not every writer could compute it. */
-export function witnessFor(index: Definition): StoredDefinition | undefined {
-  if (!(index.complete && index.mayHaveGaps && index.json)) return undefined;
-  const [{ hidden_time, ...first }, type, field] = [
-    index.json[0],
-    index.types[0],
-    index.fields![0],
-  ];
-  const source = { ...first, time: type === "time", mixed: Boolean(type) || field.includes(".") };
-  return {
-    complete: true,
-    fields: [field, field],
-    // The empty second part makes the entries tuples, which begin like those of the index.
-    json: [source, { key: WITNESS, default: "" }],
-    types: [type, null],
-    ignore_case: index.ignoreCase,
-  };
-}
-
-/** Whether the witness was made for the index as it is defined today. */
-export function isWitnessOf(index: Definition, witness: Definition): boolean {
-  const reading = ({ fields, json, types, ignoreCase }: Definition) => {
-    const { key, alias, default: absent, inner_defaults } = json?.[0] ?? {};
-    return [
-      fields?.[0],
-      key,
-      alias || null,
-      absent ?? null,
-      inner_defaults ?? [],
-      types[0],
-      ignoreCase,
-    ];
-  };
-  return Boolean(witnessFor(index)) && isDeepStrictEqual(reading(index), reading(witness));
 }
 
 /** Returns what a new catalog stores for the index. */
@@ -154,7 +109,7 @@ export function declare<T>(index: Index<T> | FieldIndex): StoredDefinition {
   const source = (key: string, i: number) => ({
     key,
     time: types[i] === "time" || undefined,
-    // Without `mixed`, version 0.12.0 would give a nested float no entry instead of an error.
+    // Without `mixed`, this would be the older form, in which a nested float can lack its entry.
     mixed: (key.includes(".") && !types[i]) || undefined,
   });
   const isDeclared = !values || ignoreCase || types.some(Boolean);

@@ -110,7 +110,7 @@ export function hasClassesOf(found: Buffer, { value, range }: Selection): boolea
   return bounds.every((one) => !one.length || classesOf(found).startsWith(classesOf(one)));
 }
 
-/** Whether a search can select a float such as 5.0 in a nested field, which 0.12.0 has left out. */
+/** Whether a search can select a float such as 5.0 in a nested field, which an older index can lack. */
 export function maySelectFloat({ json, types }: Definition, wanted: IndexValue | IndexRange) {
   const isRange = typeOf(wanted) === "Object";
   const { start, end, prefix } = (isRange ? wanted : { prefix: wanted }) as IndexRange;

@@ -4,8 +4,7 @@ from contextlib import suppress
 
 from kvorum import KV
 from kvorum._tools.importer.columns import parse_cell
-from kvorum.errors import DecodeError, InvalidArgument, KvorumError, PermissionDenied
-from kvorum.limits import MAX_PAGE_RECORDS
+from kvorum.errors import DecodeError, InvalidArgument, PermissionDenied
 from kvorum.patterns.collection.definitions import Definition
 from kvorum.patterns.collection.indexes import CATALOG
 from kvorum.patterns.collection.values import encode, fold
@@ -49,18 +48,6 @@ async def stored_bounds(
     if is_text:
         return prefix, text
     raise InvalidArgument(f"{index!r} is {definition}: give a --value of this type")
-
-
-async def stored_names(kv: KV, index: str) -> list[str]:
-    """Return the names in the store of the collections' indexes that programs call `index`."""
-    names: list[str] = []
-    if ":" not in index:
-        with suppress(KvorumError):  # A hint must not change the status of the command.
-            for entry in await kv.list(f"{CATALOG}:", limit=MAX_PAGE_RECORDS, type="bytes"):
-                with suppress(DecodeError):
-                    if index in Version.parse(entry).indexes:
-                        names.append(f"{entry.key.partition(':')[2]}:{index}")
-    return names
 
 
 async def _definition(kv: KV, index: str, revision: int | None) -> Definition | None:

@@ -188,12 +188,13 @@ def list_(
             return await read_page(kv, prefix, value), []
         # The patterns would slow down the start of each command.
         from kvorum._tools.cli.data import index_bounds  # noqa: PLC0415 - see above
+        from kvorum.patterns.collection.listing import stored_names  # noqa: PLC0415 - as above
 
         start, exact = prefix, value
         if prefix or value is not None:
             start, exact = await index_bounds.stored_bounds(kv, index, prefix, value, revision)
         page = await read_page(kv, start, exact)
-        return page, [] if page.entries or cursor else await index_bounds.stored_names(kv, index)
+        return page, [] if page.entries or cursor else await stored_names(kv, index)
 
     async def read_page(kv: KV, start: str, exact: str | None) -> Page[Any]:
         return await kv.list(
