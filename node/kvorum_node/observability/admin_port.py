@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, Final
 from waitress import wasyncore
 from waitress.server import TcpWSGIServer
 
+from kvorum._base.network.host_names import own_addresses
 from kvorum_node.observability.probes import Probes, Unanswered
 from kvorum_node.storage.file_budget import FileBudget
 
@@ -167,10 +168,10 @@ def _unavailable(*why: str) -> tuple[HTTPStatus, str, bytes]:
 
 def _listen(address: str) -> socket.socket:
     host, _, port = address.rpartition(":")
-    found = socket.getaddrinfo(
-        host.strip("[]"), int(port), type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
-    )
-    family, _, _, _, where = found[0]
+    [host, *_] = own_addresses(host.strip("[]"))
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
     # Like gRPC, accept IPv4 connections at `[::]` as well.
-    both = where[0] == "::" and socket.has_dualstack_ipv6()
-    return socket.create_server(where[:2], family=family, backlog=BACKLOG, dualstack_ipv6=both)
+    both = host == "::" and socket.has_dualstack_ipv6()
+    return socket.create_server(
+        (host, int(port)), family=family, backlog=BACKLOG, dualstack_ipv6=both
+    )

@@ -9,11 +9,12 @@ from typing import Any, Final
 import grpc
 import grpc.aio
 
+from kvorum._base.network.host_names import with_port
 from kvorum._base.platform import uninstrumented
 from kvorum._base.platform.poller import prepare_poller
 from kvorum_node.config import NodeConfig
 from kvorum_node.process.certificates import NodeCertificate
-from kvorum_node.process.ports import address_in_use
+from kvorum_node.process.ports import address_in_use, resolve_listen_address
 from kvorum_node.services.errors import Context
 from kvorum_node.storage.data_directory import stored_identity
 from kvorum_node.storage.directory_lock import is_open
@@ -39,14 +40,16 @@ class EmptyPort(grpc.GenericRpcHandler):
         address, tls = self._config.listen, self._config.node_tls
         if tls is not None and tls.port:
             address = f"{address.rpartition(':')[0]}:{tls.port}"
+        hosts, port = await resolve_listen_address(address)
         prepare_poller()
         server = uninstrumented.server(handlers=[self], options=[("grpc.so_reuseport", 0)])
         try:
-            if tls is None:
-                server.add_insecure_port(address)
-            else:
-                credentials = NodeCertificate(tls).credentials(requires_certificate=True)
-                server.add_secure_port(address, credentials)
+            for host in hosts:
+                if tls is None:
+                    server.add_insecure_port(with_port(host, port))
+                else:
+                    credentials = NodeCertificate(tls).credentials(requires_certificate=True)
+                    server.add_secure_port(with_port(host, port), credentials)
         except RuntimeError as error:
             raise address_in_use(address) from error
         self._server = server

@@ -15,6 +15,7 @@ import grpc.aio
 from grpc_health.v1 import health_pb2_grpc
 from grpc_health.v1.health import SERVICE_NAME as HEALTH_SERVICE
 
+from kvorum._base.network.host_names import Addresses, own_addresses, with_port
 from kvorum._base.network.port_claim import claim_port, try_to_bind
 from kvorum._base.platform import system, uninstrumented
 from kvorum._base.platform.poller import prepare_poller
@@ -118,13 +119,14 @@ class Ports:
         """Bind the ports and start the servers. Raises `AddressInUse`."""
         config = self._config
         for_all = config.tls_client_certificates or not config.peer_port
+        hosts, port = await resolve_listen_address(config.listen)
         await self._bind(
-            self._servers, config.listen, self._max_clients, requires_certificate=for_all
+            self._servers, hosts, port, self._max_clients, requires_certificate=for_all
         )
         if config.peer_port:
-            host = config.listen.rpartition(":")[0]
-            address = f"{host}:{config.peer_port}"
-            await self._bind(self._peers, address, self._max_peers, requires_certificate=True)
+            await self._bind(
+                self._peers, hosts, config.peer_port, self._max_peers, requires_certificate=True
+            )
         for server in (*self._servers, *self._peers):
             await server.start()
 
@@ -151,19 +153,20 @@ class Ports:
     async def _bind(
         self,
         servers: Sequence[grpc.aio.Server],
-        address: str,
+        hosts: Addresses,
+        port: int,
         connections: int,
         *,
         requires_certificate: bool,
     ) -> None:
-        host, _, port = address.rpartition(":")
-        host = host.strip("[]")
         try:
             if self.certificate is None or self._config.is_tls_required:
-                if len(servers) > 1:
-                    self._claims.append(claim_port(host, int(port)))
-                for server in servers:
-                    self._add_port(server, address, requires_certificate=requires_certificate)
+                for host in hosts:
+                    if len(servers) > 1:
+                        self._claims.append(claim_port(host, port))
+                    for server in servers:
+                        address = with_port(host, port)
+                        self._add_port(server, address, requires_certificate=requires_certificate)
                 return
             [server] = servers
             shared = SharedPort(
@@ -174,9 +177,10 @@ class Ports:
                 max_connections=connections // 3,
                 relayed=self._relayed,
             )
-            await shared.start(host, int(port))
+            await shared.start(hosts, port)
         except (RuntimeError, OSError) as error:
-            raise address_in_use(address) from error
+            host = self._config.listen.rpartition(":")[0]
+            raise address_in_use(f"{host}:{port}") from error
         self._shared.append(shared)
 
     def _add_port(
@@ -221,6 +225,15 @@ _REASONS: Final = {
 }
 
 
+async def resolve_listen_address(address: str) -> tuple[Addresses, int]:
+    """Return the IP addresses and the port to bind for host:port. Raises `AddressInUse`."""
+    host, _, port = address.rpartition(":")
+    try:
+        return await asyncio.to_thread(own_addresses, host.strip("[]")), int(port)
+    except OSError as error:
+        raise AddressInUse(f"cannot listen on {address}: {_describe(error)}") from error
+
+
 def address_in_use(address: str) -> AddressInUse:
     return AddressInUse(f"cannot listen on {address}: {_find_reason(address)}")
 
@@ -230,8 +243,12 @@ def _find_reason(address: str) -> str:
     host, _, port = address.rpartition(":")
     try:
         try_to_bind(host.strip("[]"), int(port))
-    except socket.gaierror as error:
-        return f"the host is unknown ({error.strerror})"
     except OSError as error:
-        return _REASONS.get(error.errno or 0, str(error.strerror))
+        return _describe(error)
     return "the port was in use"
+
+
+def _describe(error: OSError) -> str:
+    if isinstance(error, socket.gaierror):
+        return f"the host is unknown ({error.strerror})"
+    return _REASONS.get(error.errno or 0, str(error.strerror))

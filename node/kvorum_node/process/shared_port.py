@@ -8,6 +8,7 @@ it.
 
 import asyncio
 import errno
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -44,11 +45,11 @@ class SharedPort:
         self._server: asyncio.Server | None = None
         self._connections: set[asyncio.Task[None]] = set()
 
-    async def start(self, host: str, port: int) -> None:
-        """Listen for connections. Raise `OSError` if the port cannot be bound."""
+    async def start(self, hosts: Sequence[str], port: int) -> None:
+        """Listen at the IP addresses. Raise `OSError` if the port cannot be bound."""
         listen = partial(asyncio.start_server, self._accept, port=port, backlog=1024)
-        if host not in _ALL_ADDRESSES:
-            self._server = await listen(host)
+        if hosts[0] not in _ALL_ADDRESSES:
+            self._server = await listen(hosts)
             return
         # gRPC serves IPv4 and IPv6 at either of these addresses.
         try:

@@ -93,7 +93,7 @@ class Relay:
                     metadata=self._metadata(context, address),
                 )
                 del request  # the exception that ends an RPC would keep it in memory
-                await self._copy_responses(method, upstream, address, context)
+                await self._copy_responses(method, upstream, address, context, has_writer=False)
         except Overloaded as error:
             await abort(context, to_status(error, retry_delay_ms=RETRY_DELAY_MS))
 
@@ -109,7 +109,7 @@ class Relay:
         )
         sender = asyncio.create_task(self._copy_requests(context, upstream), name="kvorum relay")
         try:
-            await self._copy_responses(method, upstream, address, context)
+            await self._copy_responses(method, upstream, address, context, has_writer=True)
         finally:
             sender.cancel()
             await asyncio.wait([sender])
@@ -153,10 +153,11 @@ class Relay:
         upstream: grpc.aio.UnaryStreamCall[Any, bytes] | grpc.aio.StreamStreamCall[Any, bytes],
         address: str,
         context: Context,
+        *,
+        has_writer: bool,
     ) -> None:
         admission = self._node.admission
         share = admission.events if method.endswith("/Watch") else admission.replies
-        has_writer = isinstance(upstream, grpc.aio.StreamStreamCall)
         try:
             with original_error(upstream) if has_writer else nullcontext():
                 while isinstance(response := await upstream.read(), bytes):

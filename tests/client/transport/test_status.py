@@ -139,13 +139,6 @@ def test_an_rpc_error_without_one_is_read_by_its_code() -> None:
             "failed to connect to all addresses; last error: UNAVAILABLE: ipv6:%5B::1%5D:1: closed",
             "[::1]:1: closed",
         ),
-        (
-            (
-                "DNS resolution failed for h1:7100: C-ares status is not ARES_SUCCESS qtype=AAAA"
-                " name=h1 is_balancer=0: Domain name not found"
-            ),
-            "Domain name not found",
-        ),
         ("Socket closed", "Socket closed"),
     ],
 )

@@ -10,6 +10,7 @@ from typing import Any, Self
 
 import pytest
 
+from kvorum._base.network import host_names
 from kvorum._tools.admin.cluster import Status, Survey
 from kvorum.errors import (
     DataDirectoryMismatch,
@@ -372,21 +373,14 @@ async def test_the_name_is_read_from_the_directory(
 
 
 async def test_all_nodes_behind_a_name_are_asked(monkeypatch: pytest.MonkeyPatch) -> None:
-    loop = asyncio.get_running_loop()
-
-    async def getaddrinfo(host: str, port: str, **_: object) -> list[Any]:
+    async def resolve(host: str) -> tuple[str, ...]:
         if host == "unknown":
             raise socket.gaierror("not known yet")
         if host == "silent":
             await asyncio.sleep(100)
-        places: dict[str, list[Any]] = {
-            "v4": [("10.0.0.1", 1), ("10.0.0.2", 1)],
-            "v6": [("fd00::1", 1, 0, 0)],
-        }
-        families = {"v4": socket.AF_INET, "v6": socket.AF_INET6}
-        return [(families[host], 0, 0, "", place) for place in places[host]]
+        return {"v4": ("10.0.0.1", "10.0.0.2"), "v6": ("fd00::1",)}[host]
 
-    monkeypatch.setattr(loop, "getaddrinfo", getaddrinfo)
+    monkeypatch.setattr(host_names, "resolve", resolve)
     monkeypatch.setattr(resolving, "RESOLVE_SECONDS", 0.01)
     resolved = await resolving.resolve(["v4:7100", "unknown:7100", "silent:7100", "v6:7", "v4:7"])
     assert list(resolved) == [

@@ -65,7 +65,7 @@ async def test_all_addresses_include_ipv6() -> None:
     """Without TLS, gRPC listens at the same addresses."""
     [port] = free_ports(1)
     shared = SharedPort(secured_port=1, plain_port=1, max_connections=10)
-    await shared.start("0.0.0.0", port)
+    await shared.start(["0.0.0.0"], port)
     try:
         for host in ("127.0.0.1", "::1"):
             _, writer = await asyncio.open_connection(host, port)

@@ -7,7 +7,7 @@ that ends with the command. This needs root.
 
 import os
 import sys
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -59,11 +59,9 @@ def sandbox(root: Path, network: str, hosts: Path, mounts: Iterable[Mount]) -> l
     return [*netns.enter(network), "unshare", "--mount", "sh", "-c", _ENTER, str(root)]
 
 
-def write_hosts(path: Path, addresses: Mapping[str, Collection[str]]) -> None:
+def write_hosts(path: Path, addresses: Mapping[str, Iterable[str]]) -> None:
     """Write the IP addresses of each name. Running commands see the change."""
-    # If a name with several addresses came first, gRPC would give them to the later names too.
-    ordered = sorted(addresses.items(), key=lambda one: len(one[1]))
-    lines = [f"{ip} {name}\n" for name, ips in ordered for ip in ips]
+    lines = [f"{ip} {name}\n" for name, ips in addresses.items() for ip in ips]
     path.touch()
     # The file is mounted, so it must be changed in place. It is never empty in between.
     with path.open("r+") as file:

@@ -10,11 +10,13 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 
 import grpc.aio
 
 from kvorum import limits
+from kvorum._base.network.host_names import Addresses, is_ip_address, with_port
+from kvorum._base.network.named_channel import NamedChannel
 from kvorum._base.network.token_channel import TokenChannel
 from kvorum._base.platform import forks, uninstrumented
 from kvorum._base.platform.clocks import monotonic
@@ -49,7 +51,6 @@ data, which takes 42 s at 1 Mbit/s."""
 _OPTIONS: Sequence[tuple[str, int]] = (
     ("grpc.max_send_message_length", limits.MAX_MESSAGE_BYTES),
     ("grpc.max_receive_message_length", limits.MAX_MESSAGE_BYTES),
-    ("grpc.dns_min_time_between_resolutions_ms", 1_000),
     # Measuring the bandwidth would need a ping for each message. This is about a quarter of the
     # cost of a small message.
     ("grpc.http2.bdp_probe", 0),
@@ -95,33 +96,60 @@ def connect(
     Raises:
         Closed: this process was forked while gRPC was running.
     """
-    prepare_poller()
-    channel = _connect(
-        address,
-        security,
-        uninstrumented.insecure_channel,
-        uninstrumented.secure_channel,
-        for_uploads=for_uploads,
-        attempt_seconds=attempt_seconds,
-        pause_seconds=pause_seconds,
-    )
-    if security is None or not security.has_metadata:
-        return channel
-    return cast("grpc.aio.Channel", TokenChannel(channel, security, partial(connect, address)))
+    forks.check()
+
+    def connect_to(addresses: Addresses) -> grpc.aio.Channel:
+        return _connect_async(
+            address,
+            addresses,
+            security,
+            for_uploads=for_uploads,
+            attempt_seconds=attempt_seconds,
+            pause_seconds=pause_seconds,
+        )
+
+    if name := host_name_of(address):
+        return cast("grpc.aio.Channel", NamedChannel(name, connect_to))
+    return connect_to(())
 
 
-def connect_blocking(address: str, security: Security | None = None) -> grpc.Channel:
-    """Like `connect`, for the blocking API of gRPC. Each RPC needs `Security.metadata`."""
+def connect_blocking(
+    address: str, addresses: Addresses, security: Security | None = None
+) -> grpc.Channel:
+    """Like `connect`, for the blocking API of gRPC. Each RPC needs `Security.metadata`.
+
+    If `address` has a host name, `addresses` must have its IP addresses.
+    """
     return _connect(
         address,
+        addresses,
         security,
         uninstrumented.blocking_insecure_channel,
         uninstrumented.blocking_secure_channel,
     )
 
 
+def host_name_of(address: str) -> str:
+    """Return the name that must be resolved; "" for an IP address or a Unix socket."""
+    host = address.rpartition(":")[0].strip("[]")
+    return "" if address.startswith("unix:") or is_ip_address(host) else host
+
+
+def _connect_async(
+    address: str, addresses: Addresses, security: Security | None, **options: Any
+) -> grpc.aio.Channel:
+    prepare_poller()
+    insecure, secure = uninstrumented.insecure_channel, uninstrumented.secure_channel
+    channel = _connect(address, addresses, security, insecure, secure, **options)
+    if security is None or not security.has_metadata:
+        return channel
+    spare = partial(_connect_async, address, addresses)
+    return cast("grpc.aio.Channel", TokenChannel(channel, security, spare))
+
+
 def _connect(
     address: str,
+    addresses: Addresses,
     security: Security | None,
     insecure: Callable[..., C],
     secure: Callable[..., C],
@@ -138,29 +166,44 @@ def _connect(
     # gRPC's own attempts cannot be turned off. Their backoff must be short nevertheless: its
     # timer can outlive the channel, and a fork has to wait for it.
     max_pause_seconds = MAX_REDIAL_SECONDS if pause_seconds else MIN_REDIAL_SECONDS
-    options = [
+    options: list[tuple[str, int | str]] = [
         *_OPTIONS,
         ("grpc.initial_reconnect_backoff_ms", int(2000 * (pause_seconds or MIN_REDIAL_SECONDS))),
         ("grpc.max_reconnect_backoff_ms", int(2000 * max_pause_seconds)),
         ("grpc.min_reconnect_backoff_ms", int(1000 * attempt_seconds)),  # This is the timeout.
         *(() if address.startswith("unix:") else pings.items()),
     ]
-    if security is None or credentials is None:
+    if credentials is not None and security and (name := security.server_name(address)):
+        options.append(("grpc.ssl_target_name_override", name))
+    elif addresses:
+        # TLS checks this name, and proxies route by it.
+        options.append(("grpc.default_authority", target))
+    if addresses:
+        target = _target_of(addresses, target.rpartition(":")[2])
+    if credentials is None:
         channel = insecure(target, options=options)
     else:
-        name = security.server_name(address)
-        override = [("grpc.ssl_target_name_override", name)] if name else []
-        channel = secure(target, credentials, options=[*options, *override])
+        channel = secure(target, credentials, options=options)
     forks.add_channel(channel, attempt_seconds)
     return channel
+
+
+def _target_of(addresses: Addresses, port: str) -> str:
+    """A target has one family. gRPC connects with IPv4 to an address that is mapped to IPv6."""
+    if not any(":" in one for one in addresses):
+        return "ipv4:" + ",".join(with_port(one, port) for one in addresses)
+    mapped = (one if ":" in one else f"::ffff:{one}" for one in addresses)
+    return "ipv6:" + ",".join(with_port(one, port) for one in mapped)
 
 
 async def is_connected(channel: grpc.aio.Channel) -> bool:
     """Connect if necessary. Returns False if the latest attempt to connect has failed or hangs."""
     undecided = (grpc.ChannelConnectivity.IDLE, grpc.ChannelConnectivity.CONNECTING)
     if (state := channel.get_state()) in undecided:
-        with suppress(TimeoutError):
+        with suppress(TimeoutError, grpc.aio.AioRpcError):
             async with asyncio.timeout(MAX_CONNECT_SECONDS):
+                if isinstance(channel, NamedChannel):
+                    channel = await channel.resolved()
                 while (state := channel.get_state(try_to_connect=True)) in undecided:
                     await channel.wait_for_state_change(state)
     return state is grpc.ChannelConnectivity.READY
@@ -194,8 +237,7 @@ class Channels:
     failure. The timeout doubles while attempts fail to connect within it. A quick failure, such as
     a refusal, resets it, because that is no sign of a slow connection.
 
-    A new channel also resolves the host name at once, whereas gRPC waits for up to two minutes
-    after a name was unknown, such as that of a stopped pod.
+    A new channel also resolves the host name again, so it finds a pod that has moved.
 
     A replaced channel has no connection. gRPC frees it when its last call has ended. `close` is not
     called on it, because it would examine all tasks of the process.
@@ -250,7 +292,7 @@ class Channels:
         """Forget a connection that may lead to the wrong node, unless the connection is new.
 
         An outdated DNS answer can lead to a pod that has taken over the IP address of another one.
-        gRPC never resolves the name again while this connection works.
+        The name is not resolved again while this connection works.
         """
         last = self._attempts.get(address)
         if last is not None and monotonic() >= last.began_at + RENEW_SECONDS:

@@ -4,9 +4,9 @@ The servers listen with SO_REUSEPORT. If another node or gateway listened at the
 kernel would give some of the connections to it.
 """
 
-import errno
 import socket
 
+from kvorum._base.network.host_names import own_addresses
 from kvorum._base.platform import system
 
 
@@ -30,25 +30,10 @@ def try_to_bind(host: str, port: int) -> None:
     """Check that the port is free.
 
     Raises OSError if a process listens there, or if no address of the host can be bound.
-
-    A host name can have an IPv6 address although the machine has no IPv6. gRPC then uses the other
-    addresses.
     """
-    failure: OSError | None = None
-    bound = 0
-    for family, kind, protocol, _, address in socket.getaddrinfo(
-        host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
-    ):
-        try:
-            with socket.socket(family, kind, protocol) as probe:
-                system.ignore_closed_connections(probe)
-                if family == socket.AF_INET6:
-                    probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-                probe.bind(address)
-                bound += 1
-        except OSError as error:
-            if error.errno == errno.EADDRINUSE:
-                raise
-            failure = error
-    if failure is not None and not bound:
-        raise failure
+    for address in own_addresses(host):
+        with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as probe:
+            system.ignore_closed_connections(probe)
+            if probe.family == socket.AF_INET6:
+                probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+            probe.bind((address, port))

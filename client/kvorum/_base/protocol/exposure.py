@@ -9,7 +9,14 @@ OPEN_WARNING: Final = "everybody who can connect to"
 
 def is_loopback(address: str) -> bool:
     """Whether only this machine can connect to the address, which is `host:port`."""
-    host = address.rpartition(":")[0].strip("[]")
+    return is_loopback_host(address.rpartition(":")[0].strip("[]"))
+
+
+def is_loopback_host(host: str) -> bool:
+    """Whether only this machine can connect to a server that listens on the name or IP address.
+
+    `own_addresses` of network/host_names.py makes sure of that for `localhost`.
+    """
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:

@@ -61,7 +61,6 @@ _BY_CODE: Final[dict[int, type[KvorumError]]] = {
 _CANNOT_CONNECT: Final = re.compile(
     r"^failed to connect to all addresses; last error: \w+: (ipv[46]:)?(?P<address>\S+: )"
     r"(Failed to connect to remote host: )?(connect: )?"
-    r"|^DNS resolution failed for .*: "
 )
 """The text of gRPC before a reason such as "Connection refused (111)"."""
 

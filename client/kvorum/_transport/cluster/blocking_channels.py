@@ -3,10 +3,12 @@
 import math
 from collections.abc import Sequence
 
-from kvorum._base.network.channels import connect_blocking
+from kvorum._base.network.channels import connect_blocking, host_name_of
+from kvorum._base.network.host_names import last_addresses
 from kvorum._base.platform.grpc_stream import BlockingChannel, BlockingStream, Unsupported
 from kvorum._base.protocol.switches import BLOCKING_SESSIONS_VARIABLE, read_switch
 from kvorum._base.security.connection import Security
+from kvorum.errors import Unavailable
 
 __all__ = ["BlockingChannel", "BlockingChannels", "BlockingStream", "Unsupported"]
 
@@ -19,18 +21,26 @@ class BlockingChannels:
         """The calls since `counted_since` that have found no stream. Any thread counts them."""
         self.counted_since = -math.inf
         self._security = security
-        self._channels: dict[tuple[str, object], BlockingChannel] = {}
+        self._channels: dict[tuple[str, frozenset[str], object], BlockingChannel] = {}
 
     def open(
         self, address: str, method: str, metadata: Sequence[tuple[str, str | bytes]]
     ) -> BlockingStream:
-        """Start an RPC. Raises `Unsupported`, `InvalidToken`, or an error of `connect`."""
+        """Start an RPC, at the IP addresses that the other sessions of the store have found.
+
+        Raises `Unsupported`, `InvalidToken`, `Unavailable`, or an error of `connect`.
+        """
         if not read_switch(BLOCKING_SESSIONS_VARIABLE, default=True):
             raise Unsupported(f"{BLOCKING_SESSIONS_VARIABLE} is 0")
         metadata = (*metadata, *self._security.metadata())
-        key = address, self._security.version
+        name = host_name_of(address)
+        addresses = last_addresses(name)
+        if name and not addresses:
+            raise Unavailable(f"{name} is not resolved yet")
+        key = address, frozenset(addresses), self._security.version
         if key not in self._channels:
-            self._channels[key] = BlockingChannel(connect_blocking(address, self._security))
+            channel = connect_blocking(address, addresses, self._security)
+            self._channels[key] = BlockingChannel(channel)
         shared = self._channels[key]
         shared.streams += 1
 

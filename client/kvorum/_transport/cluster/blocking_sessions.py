@@ -164,7 +164,7 @@ class BlockingSessions:
             logger.info("blocking calls go through the event loop: %s", str(error))
             self._is_supported = False
             return
-        except KvorumError:  # The files for TLS are unreadable now, but `way` is connected.
+        except KvorumError:  # The files for TLS are unreadable now, or `way` is still connecting.
             self._channels.misses = 0
             return
         self._sessions[way] = _Session(

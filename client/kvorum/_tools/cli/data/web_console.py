@@ -14,6 +14,7 @@ import typer
 from rich.markup import escape
 
 from kvorum._base.platform import system
+from kvorum._base.protocol.exposure import is_loopback_host
 from kvorum._base.protocol.namespaces import DEFAULT
 from kvorum._calls.target import Cluster, Directory, parse_target
 from kvorum._tools.cli_base import console
@@ -72,7 +73,7 @@ def web_console(
     Press Ctrl-C to stop it.
     """
     try:
-        from kvorum._tools.console import context, gate, monitor, server  # noqa: PLC0415 - of an extra
+        from kvorum._tools.console import context, monitor, server  # noqa: PLC0415 - of an extra
     except ModuleNotFoundError as error:
         if (error.name or "").startswith("kvorum"):
             raise
@@ -81,7 +82,7 @@ def web_console(
         ) from None
     from kvorum._tools.admin.access import AccessAdmin  # noqa: PLC0415 - imports grpc
 
-    if host and not (insecure or gate.is_loopback(host)):
+    if host and not (insecure or is_loopback_host(host)):
         raise InvalidArgument(
             f"with --host {host}, the token and the data would cross the network without"
             " encryption. Either use an SSH tunnel to 127.0.0.1, or accept this with --insecure"

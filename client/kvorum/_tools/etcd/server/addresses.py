@@ -7,6 +7,8 @@ import socket
 from dataclasses import dataclass
 from typing import Final, Self
 
+from kvorum._base.network.host_names import Addresses, own_addresses, preferred_address, with_port
+from kvorum._base.protocol.exposure import is_loopback_host
 from kvorum.errors import InvalidArgument
 
 _ADDRESS: Final = re.compile(
@@ -39,12 +41,11 @@ class Address:
         return cls(match["v6"] or match["name"], int(match["port"]))
 
     def __str__(self) -> str:
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        return with_port(self.host, self.port)
 
     @property
     def is_loopback(self) -> bool:
-        ip = ip_of(self.host)
-        return self.host == "localhost" if ip is None else ip.is_loopback
+        return is_loopback_host(self.host)
 
     @property
     def reachable(self) -> Address:
@@ -52,23 +53,36 @@ class Address:
         ip = ip_of(self.host)
         return Address(socket.gethostname(), self.port) if ip and ip.is_unspecified else self
 
-    def listen(self) -> socket.socket:
-        """Return a listening socket. Port 0 selects a free port. Raises InvalidArgument."""
-        is_v6 = ":" in self.host
+    def resolve(self) -> Addresses:
+        """Return the IP addresses on which to listen. Raises InvalidArgument."""
+        try:
+            return own_addresses(self.host)
+        except OSError as error:
+            raise self._cannot_listen(error) from None
+
+    def listen(self, addresses: Addresses = ()) -> socket.socket:
+        """Return a listening socket. Port 0 selects a free port. Raises InvalidArgument.
+
+        `addresses` is the result of `resolve`, if the caller has it.
+        """
+        host = preferred_address(addresses or self.resolve())
         try:
             listener = socket.create_server(
-                (self.host, self.port),
-                family=socket.AF_INET6 if is_v6 else socket.AF_INET,
-                dualstack_ipv6=self.host == "::" and socket.has_dualstack_ipv6(),  # as gRPC does
+                (host, self.port),
+                family=socket.AF_INET6 if ":" in host else socket.AF_INET,
+                dualstack_ipv6=host == "::" and socket.has_dualstack_ipv6(),  # as gRPC does
             )
-        except (OSError, UnicodeError, TypeError) as error:  # the latter for malformed names
-            reason = _REASONS.get(getattr(error, "errno", 0), str(error))
-            raise InvalidArgument(f"cannot listen on {self}: {reason}") from None
+        except OSError as error:
+            raise self._cannot_listen(error) from None
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name, value in _TCP_OPTIONS.items():
             if hasattr(socket, name):
                 listener.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
         return listener
+
+    def _cannot_listen(self, error: OSError) -> InvalidArgument:
+        reason = _REASONS.get(error.errno or 0, str(error))
+        return InvalidArgument(f"cannot listen on {self}: {reason}")
 
 
 def host_of(header: str) -> str | None:

@@ -79,7 +79,8 @@ class GrpcPort(grpc.GenericRpcHandler):
         self._arriving = asyncio.Semaphore(_MAX_ARRIVING)
         self._handlers = {path: self._handler(path, one) for path, one in calls.methods.items()}
         largest = ("grpc.max_receive_message_length", calls.max_request_bytes + _MARGIN_BYTES)
-        with listen.listen() as probe:  # gRPC would not say why it fails
+        hosts = listen.resolve()
+        with listen.listen(hosts) as probe:  # gRPC would not say why it fails
             self.address: Final = Address(listen.host, probe.getsockname()[1])
         prepare_poller()
         self._servers = [
@@ -88,13 +89,15 @@ class GrpcPort(grpc.GenericRpcHandler):
         ]
         with ExitStack() as claim:
             try:
-                if _SERVERS > 1:
-                    claim.enter_context(claim_port(self.address.host, self.address.port))
-                for server in self._servers:
-                    if certificate is None:
-                        server.add_insecure_port(str(self.address))
-                    else:
-                        server.add_secure_port(str(self.address), certificate.credentials())
+                for host in hosts:
+                    if _SERVERS > 1:
+                        claim.enter_context(claim_port(host, self.address.port))
+                    address = str(Address(host, self.address.port))
+                    for server in self._servers:
+                        if certificate is None:
+                            server.add_insecure_port(address)
+                        else:
+                            server.add_secure_port(address, certificate.credentials())
             except (OSError, RuntimeError) as error:
                 raise InvalidArgument(f"cannot listen on {listen}: is the port in use?") from error
             self._claim = claim.pop_all()
