@@ -87,7 +87,13 @@ if TYPE_CHECKING:
     from kvorum.namespaces import NamespaceInfo, Namespaces, SyncNamespaces
     from kvorum.opening import open, open_sync  # noqa: A004 - the name follows the built-in open
     from kvorum.sync import SyncKV
-    from kvorum.transaction import Attempts, SyncAttempts, SyncTransaction, Transaction
+    from kvorum.transaction import (
+        Attempts,
+        SyncAttempts,
+        SyncTransaction,
+        Transaction,
+        outside_transaction,
+    )
     from kvorum.watching import Change, Changes, SyncWatch, Watch
 
     __version__: str
@@ -189,6 +195,7 @@ __all__ = [
     "limits",
     "open",
     "open_sync",
+    "outside_transaction",
 ]
 
 _LAZY_NAMES = {
@@ -202,7 +209,13 @@ _LAZY_NAMES = {
     ".opening": ("open", "open_sync"),
     "._base.security": ("TLS",),
     ".sync": ("SyncKV",),
-    ".transaction": ("Attempts", "SyncAttempts", "SyncTransaction", "Transaction"),
+    ".transaction": (
+        "Attempts",
+        "SyncAttempts",
+        "SyncTransaction",
+        "Transaction",
+        "outside_transaction",
+    ),
     ".watching": ("Change", "Changes", "SyncWatch", "Watch"),
 }
 

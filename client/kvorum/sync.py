@@ -16,6 +16,7 @@ from kvorum._base.platform.greenlets import Mutex, caller_id
 from kvorum._base.threads.caller import run_for, start_in_caller
 from kvorum._base.threads.loop_thread import LoopThread
 from kvorum._base.threads.together import Together
+from kvorum._base.threads.transaction_guard import outside_transaction
 from kvorum._blocking.generated.kv import BlockingKV
 from kvorum._blocking.key_lease import SyncKeyLease
 from kvorum.codecs import Key
@@ -189,7 +190,8 @@ class SyncKV(BlockingKV):
 
     def submit(self, work: Callable[[KV], Awaitable[T]]) -> Future[T]:
         """Like `run`, but return a future at once. Cancelling the future cancels the function."""
-        return self._thread.submit(run_for(caller_id(), partial(work, self._inner)))
+        with outside_transaction():  # The function runs beside its caller, as a thread does.
+            return self._thread.submit(run_for(caller_id(), partial(work, self._inner)))
 
     def close(self) -> None:
         """Close the store and end its thread. Unfinished calls fail with `Closed`.

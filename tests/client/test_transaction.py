@@ -6,7 +6,7 @@ from operator import methodcaller
 
 import pytest
 
-from kvorum import KV, Transaction
+from kvorum import KV, Transaction, outside_transaction
 from kvorum._calls.optimistic import RetryLoop
 from kvorum.codecs import JSON
 from kvorum.transaction import Attempts
@@ -25,7 +25,8 @@ async def test_a_write_to_an_empty_store_is_a_conflict(kv: KV) -> None:
     async def body(txn: Transaction) -> None:
         assert await txn.get("a") is None
         if counted.runs == 1:
-            await asyncio.create_task(kv.put("b", 1))
+            with outside_transaction():
+                await kv.put("b", 1)
         found = await txn.get("b")
         assert (found is None) == (counted.runs == 1)
         txn.put("a", 1)

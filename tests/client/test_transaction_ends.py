@@ -15,6 +15,7 @@ from kvorum import (
     LimitExceeded,
     Transaction,
     limits,
+    outside_transaction,
 )
 from kvorum._calls.deadline import MAX_PAUSE_SECONDS, _pause_seconds
 from kvorum._calls.optimistic import RetryLoop
@@ -36,7 +37,8 @@ async def kv() -> AsyncIterator[KV]:
 
 async def hopeless(kv: KV, txn: Transaction) -> None:
     await txn.get("a")
-    await asyncio.create_task(kv.put("a", "other"))
+    with outside_transaction():
+        await kv.put("a", "other")
     txn.put("a", "mine")
 
 

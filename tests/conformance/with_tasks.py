@@ -18,12 +18,7 @@ sleep = asyncio.sleep
 
 async def concurrently(work: Callable[[Any], Awaitable[T]], arguments: Iterable[Any]) -> list[T]:
     """Call the function with all arguments at the same time, and return the results."""
-
-    async def gathered() -> list[Any]:
-        return await asyncio.gather(*map(work, arguments))
-
-    # Like threads, the calls are then no part of a transaction whose body waits for them.
-    return await asyncio.create_task(gathered())
+    return await asyncio.gather(*map(work, arguments))
 
 
 @asynccontextmanager

@@ -1,6 +1,5 @@
 """kvorum works without the libraries of its integrations, and reports which one is missing."""
 
-import re
 import subprocess
 import sys
 from pathlib import Path
@@ -32,9 +31,7 @@ def test_nothing_of_kvorum_imports_an_integration() -> None:
     outside = [path for path in CLIENT.rglob("*.py") if "integrations" not in path.parts]
     assert outside
     naming = [path for path in outside if "kvorum.integrations" in path.read_text()]
-    # This file has their names as text, because a transaction lets them call the store.
-    assert naming == [CLIENT / "_calls/beside.py"]
-    assert not re.search(r"(import|from) kvorum.integrations", naming[0].read_text())
+    assert naming == []
 
 
 def test_an_integration_needs_its_own_library_alone() -> None:

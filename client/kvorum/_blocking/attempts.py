@@ -3,6 +3,7 @@
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, NoReturn
 
+from kvorum._base.threads.transaction_guard import Body
 from kvorum._blocking.generated.transaction import SyncTransaction
 from kvorum._blocking.wrapper import Blocking
 from kvorum._calls.transaction import Attempts, T, no_loop
@@ -17,10 +18,10 @@ class SyncAttempts(Blocking):
     def run(self, work: Callable[[SyncTransaction], T]) -> T:
         """Like `Attempts.run`."""
         inner = self._inner
-        loop, open_with, body = inner._loop, inner._transaction, inner._body  # noqa: SLF001 - of its twin
+        loop, open_with, scope = inner._loop, inner._transaction, inner._scope  # noqa: SLF001 - of its twin
         while True:
             attempt = self._run(loop.begin())
-            with attempt, body:
+            with attempt, Body(scope):
                 result = work(SyncTransaction(open_with(attempt), self._run))
                 if isinstance(result, Coroutine):
                     result.close()

@@ -6,9 +6,8 @@ from types import EllipsisType
 from typing import Any, Literal, NoReturn, TypeVar, Unpack, overload
 
 from kvorum import limits
-from kvorum._base.platform.primitives import running_loop
 from kvorum._base.protocol.declined import DECLINED, Declined
-from kvorum._base.threads.bodies import open_bodies
+from kvorum._base.threads.transaction_guard import delaying_body, open_bodies, wait_for_bodies
 from kvorum._calls.arguments import (
     Consistency,
     GetOptions,
@@ -25,7 +24,6 @@ from kvorum._calls.arguments import (
     select_watched,
     set_consistency,
 )
-from kvorum._calls.beside import refuse_in_body
 from kvorum._calls.leases import seconds_left
 from kvorum._calls.pages import list_call, pages_ahead, paging, read_list
 from kvorum._calls.ranges import encode_range, note_empty
@@ -611,7 +609,8 @@ class Reader:
         timeout: float | None,
     ) -> Entry[Any] | Declined | None:
         """Return the result of a blocking `get`, if the record is in this process."""
-        if revision is not None or max_staleness is not None or running_loop() is not None:
+        thread = self._backend.connection.blocking_thread
+        if revision is not None or max_staleness is not None or thread is None or thread.is_current:
             return DECLINED
         if open_bodies.get():  # `_send` decides whether the call is allowed.
             return DECLINED
@@ -623,15 +622,20 @@ class Reader:
         record = self._backend.record_here(encoded)
         return record if record is None or record is DECLINED else decode_entry(record, codec)
 
-    def _send(self, call: Call, seconds: float) -> Awaitable[Reply]:
+    def _send(self, call: Call, seconds: float, *, is_guarded: bool = True) -> Awaitable[Reply]:
         """Send a call to the backend, through its recorder if it has one. All calls pass here."""
         backend = self._backend
-        if open_bodies.get():
-            refuse_in_body(backend, call)
+        if open_bodies.get() and is_guarded:
+            is_past = call.get.revision or call.list.revision  # An earlier revision never changes.
+            if not is_past and delaying_body(backend.scope) is not None:
+                return self._send_after_bodies(call, seconds)
         reply = backend.call(call, timeout_seconds=seconds)
         return (
             reply if backend.recorder is None else backend.recorder(call, backend.reference, reply)
         )
+
+    async def _send_after_bodies(self, call: Call, seconds: float) -> Reply:
+        return await self._send(call, await wait_for_bodies(self._backend.scope, seconds))
 
     def _consistency_for(self, consistency: Consistency | None) -> Consistency:
         return self._consistency if consistency is None else consistency

@@ -1,11 +1,10 @@
 """`Transaction` and `Attempts`. optimistic.py has their state, and decides about conflicts."""
 
-from collections.abc import Awaitable, Callable, Iterable
-from contextlib import nullcontext
+from collections.abc import Awaitable, Callable, Hashable, Iterable
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, TypeVar, Unpack, overload
 
-from kvorum._base.threads.bodies import Body
+from kvorum._base.threads.transaction_guard import Body, wait_for_bodies
 from kvorum._calls import operations
 from kvorum._calls.arguments import RangeOptions, check_cursor
 from kvorum._calls.indexed_keys import NO_COLLECTIONS, IndexedKeys
@@ -186,11 +185,12 @@ class Attempts:
         loop: RetryLoop,
         default_codec: Codec[Any],
         indexed: IndexedKeys = NO_COLLECTIONS,
-        body: Body | None = None,
+        body: Hashable | None = None,
     ) -> None:
+        """`body` is the `NamespaceBackend.scope` in which the body may make no other calls."""
         self._indexed = indexed
         self._loop = loop
-        self._body = body or nullcontext()
+        self._scope = body or object()
         self._default_codec = default_codec
 
     async def run(self, work: Callable[[Transaction], Awaitable[T]]) -> T:
@@ -198,9 +198,11 @@ class Attempts:
 
         The function can run several times, so it should have no other side effects.
         """
+        # The calls of a transaction pass no guard, so the transaction as a whole passes it here.
+        await wait_for_bodies(self._scope, self._loop.timeout_seconds)
         while True:
             attempt = await self._loop.begin()
-            with attempt, self._body:
+            with attempt, Body(self._scope):
                 result = await work(self._transaction(attempt))
             if await self._loop.commit(attempt):
                 return result

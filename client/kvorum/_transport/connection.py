@@ -70,6 +70,10 @@ class Connection:
         """The event loop that has opened the backend."""
         self._wait: Wait | None = None
         """How callers outside the thread block. None if they are event loops, and suspend."""
+        self.blocking_thread: LoopThread | None = None
+        """The thread for which these callers wait."""
+        self.origin: Connection | None = None
+        """The connection whose `for_threads` has returned this one."""
         self._may_call_here = False
         self._resolver: Resolver | None = None
         """The resolver, which holds the opened backend. None until the backend is open."""
@@ -97,7 +101,7 @@ class Connection:
 
     def serve_threads(self, thread: LoopThread) -> None:
         """From now on, callers outside the event loop block. `thread` has opened the backend."""
-        self._thread = self._thread or thread
+        self.blocking_thread = self._thread = self._thread or thread
         self._wait = self._thread.call
 
     def for_threads(self) -> tuple[Connection, LoopThread]:
@@ -110,6 +114,7 @@ class Connection:
             return self, thread
         other = Connection(self._opener, is_in_memory=self.is_in_memory, reopen=self.reopen)
         other._resolver, other.generation, other.time = self._resolver, self.generation, self.time
+        other.origin = self
         other.serve_threads(thread)
         return other, thread
 

@@ -18,7 +18,7 @@ Rules:
 import asyncio
 import re
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Hashable
 from dataclasses import dataclass
 from typing import Final, TypeVar
 from weakref import WeakSet, finalize
@@ -97,6 +97,11 @@ class NamespaceBackend(Backend):
     @property
     def is_closed(self) -> bool:
         return self._closed or self.connection.is_closed
+
+    @property
+    def scope(self) -> Hashable:
+        """A value that is equal for the stores of one `open` that use the same namespace."""
+        return self.connection.origin or self.connection, self._name
 
     def partition(self, key: bytes) -> NamespaceBackend:
         """Return a backend for the partition of the key.

@@ -52,6 +52,8 @@ from kvorum.toolkit import (
     unwrap,
 )
 from kvorum.toolkit._inner import stay_alone
+from kvorum.toolkit._transactions import open_bodies
+from kvorum.transaction import outside_transaction
 
 if TYPE_CHECKING:
     from kvorum._base.security import TLS
@@ -503,6 +505,9 @@ class CacheStore:
 
     def _run(self, work: Callable[[SyncKV], T], otherwise: D, names: list[str] | None) -> T | D:
         """Do work on these keys, or on all. Return `otherwise` if an error is ignored."""
+        if open_bodies.get():  # Nobody expects a commit to check a cache, or Django's lazy session.
+            with outside_transaction():
+                return self._run(work, otherwise, names)
         with ignoring(self._outage):
             try:
                 return self._run_guarded(work, names)

@@ -125,7 +125,9 @@ class Counter:
     ) -> None:
         """Add as a part of a transaction: `kv.atomic()` or an attempt of `kv.transaction()`.
 
-        If the count would leave its bounds, the whole transaction fails.
+        The commit makes the addition, so this returns no sum and is not awaited. If the body needs
+        the sum, read the count with `get_from` first. If the count would leave its bounds, the
+        whole transaction fails.
         """
         check_partition_of_writes(self._kv, check_writes(transaction))
         transaction.add(self._key, n, min=min, max=max, saturate=saturate, ttl=self._ttl)

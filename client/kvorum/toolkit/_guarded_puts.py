@@ -6,6 +6,7 @@ from functools import wraps
 from inspect import markcoroutinefunction
 from typing import Any, TypeVar, cast
 
+from kvorum._base.threads.transaction_guard import unguarded
 from kvorum._calls import checks, operations
 from kvorum._calls.atomic import Atomic
 from kvorum._calls.deadline import Deadline
@@ -26,11 +27,15 @@ def refuse_plain_puts(kv: KV, name: str, *, has_function: bool) -> None:
 
 
 def needed_by_commit(method: F) -> F:
-    """Let the commit of `atomic` raise while a call of this coroutine method has not finished."""
+    """Let the commit of `atomic` raise while a call of this coroutine method has not finished.
+
+    The method works for the transaction, so a body may call it although it reads from the store.
+    """
+    outside = unguarded(method)
 
     @wraps(method)
     def begin(self: object, atomic: Any, *args: Any, **options: Any) -> Any:
-        work = method(self, writes := unwrap(atomic), *args, **options)
+        work = outside(self, writes := unwrap(atomic), *args, **options)
         if isinstance(writes, Atomic):
             writes._begun += (work,)  # noqa: SLF001 - only patterns need this
         elif isinstance(writes, Transaction):

@@ -25,10 +25,10 @@ from typing import Any, Generic, ParamSpec, Self, TypeVar, overload
 
 from kvorum._base.platform.greenlets import caller_id, mailbox, starter
 from kvorum._base.platform.primitives import RLock, running_loop
-from kvorum._base.threads.bodies import act_for_caller
 from kvorum._base.threads.caller import run_for, start_in_caller
 from kvorum._base.threads.loop_thread import awaited_by
 from kvorum._base.threads.together import stay_alone
+from kvorum._base.threads.transaction_guard import open_bodies, outside_transaction
 from kvorum._calls.deadline import Deadline
 from kvorum.kv import KV
 from kvorum.sync import SyncKV
@@ -100,13 +100,11 @@ def iterate_ahead(kv: SyncKV, items: AsyncIterator[T]) -> Iterator[T]:
                 return True
         return False
 
-    def start(batch: Batch[T]) -> asyncio.Task[bool]:
-        act_for_caller(filling := fill(batch))
-        return asyncio.create_task(filling)
-
     async def batches() -> AsyncIterator[list[T]]:
         try:
-            async with aclosing(in_batches(start)) as found:
+            async with aclosing(
+                in_batches(lambda batch: asyncio.create_task(fill(batch)))
+            ) as found:
                 async for batch in found:
                     yield batch
         finally:
@@ -149,7 +147,8 @@ async def in_calling_thread(function: Callable[[], T], deadline: Deadline) -> T:
     task, thread = _waiting.get() or (None, None)
     if thread is None or running_loop() is None or task is not asyncio.current_task():
         stay_alone()
-        return function()
+        with outside_transaction():  # The user cannot know that the pattern runs a transaction.
+            return function()
     return await thread._call(function, deadline)  # noqa: SLF001 - a class of this module
 
 
@@ -255,6 +254,8 @@ class CallingThread:
         loop = asyncio.get_running_loop()
         answer: asyncio.Future[T] = loop.create_future()
         values = {variable: variable.get() for variable in self._variables}
+        if not open_bodies.get():  # The pattern may have left a body that the thread is still in.
+            values[open_bodies] = ()
 
         def report(complete: Callable[[Any], object], outcome: object) -> None:
             with suppress(RuntimeError):  # the store was closed

@@ -14,6 +14,7 @@ from kvorum._base.platform.clocks import monotonic
 from kvorum._base.platform.process_stamp import PerProcess
 from kvorum._base.threads.line import Line
 from kvorum._base.threads.together import stay_alone
+from kvorum._base.threads.transaction_guard import open_bodies, wait_for_bodies
 from kvorum.kv import KV
 
 _lines: Final = PerProcess(WeakValueDictionary[Hashable, Line])
@@ -31,6 +32,8 @@ async def take_turn(kv: KV, key: str, timeout: float | None) -> AsyncIterator[fl
     otherwise get its turn when it has no time left.
     """
     backend, seconds = kv._backend, kv._seconds(timeout)  # noqa: SLF001 - only patterns need this
+    if open_bodies.get():  # A call that waits for the end of a body must not keep the turn.
+        seconds = await wait_for_bodies(backend.scope, seconds)
     line = _lines.get().setdefault((backend.connection, backend.reference, key), Line())
     began = monotonic()
     stay_alone()  # In a batch, the block would keep its turn while later functions wait for it.

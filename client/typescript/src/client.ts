@@ -16,7 +16,7 @@ import {
   text,
 } from "./arguments.js";
 import { Atomic } from "./atomic.js";
-import { refuseInBody } from "./beside.js";
+import { refuseInBody } from "./transaction-guard.js";
 import { Connection } from "./connection.js";
 import {
   checkName,
@@ -346,8 +346,9 @@ export class Kvorum {
   /**
    * Runs the body, commits its writes, and returns its result. If something that it has read was
    * changed meanwhile, it runs again, so it should have no other effects. It has to use the store
-   * through `txn`: other calls of this client throw, except those of caches and flags.
-   * `timeoutMs` is the time for all attempts. After the last one, the reason is CONFLICT.
+   * through `txn`: other calls of this client throw, except those of caches and flags, and those in
+   * `outsideTransaction`. `timeoutMs` is the time for all attempts. After the last one, the reason
+   * is CONFLICT.
    */
   async transaction<T>(
     body: (txn: Transaction) => T | Promise<T>,

@@ -32,6 +32,7 @@ export { type JobOptions, Queue } from "./patterns/queue.js";
 export { RateLimiter } from "./patterns/rate-limiter.js";
 export { SessionStore } from "./patterns/sessions.js";
 export type { Transaction } from "./transaction.js";
+export { outsideTransaction } from "./transaction-guard.js";
 export { rateLimitStore } from "./rate-limit-store.js";
 export type { KeyChange, Revision, Watch, WatchOptions } from "./watch.js";
 

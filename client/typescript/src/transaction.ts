@@ -3,7 +3,7 @@
 // All reads of an attempt see the revision of the first one, at one time. The commit has a check for
 // each key and range that was read. If one does not hold, the body runs again.
 import { expecting, type OptionsOf, options, required, text } from "./arguments.js";
-import { outsideTransaction, runBody } from "./beside.js";
+import { outsideTransaction, runBody } from "./transaction-guard.js";
 import { Change, conflict } from "./change.js";
 import type { Kvorum, Page } from "./client.js";
 import {

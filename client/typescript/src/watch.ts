@@ -1,7 +1,7 @@
 // Watches: every change of some keys, in order and without gaps. feeds.ts has their streams.
 import { boolean, CALL, choice, defined, type OptionsOf, options } from "./arguments.js";
 import { positive, revisionOf, text } from "./arguments.js";
-import { outsideTransaction } from "./beside.js";
+import { outsideTransaction } from "./transaction-guard.js";
 import type { Kvorum } from "./client.js";
 import { entryOf, fromUtf8, serializable, utf8 } from "./encoding.js";
 import { clientError } from "./errors.js";

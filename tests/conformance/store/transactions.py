@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from kvorum import KV, Conflict, InvalidArgument, OutOfBounds, Transaction
+from kvorum import KV, Conflict, InvalidArgument, OutOfBounds, Transaction, outside_transaction
 from tests.conformance.helpers import (
     HOUR,
     A,
@@ -24,8 +24,9 @@ from tests.conformance.with_tasks import Barrier, concurrently
 
 
 async def elsewhere(call: Callable[[], Awaitable[Any]]) -> Any:
-    """Make a call in another task or thread, because a body may not make it."""
-    return (await concurrently(lambda _: call(), [None]))[0]
+    """Make a call as another client would, while a body runs."""
+    with outside_transaction():
+        return await call()
 
 
 async def test_a_transaction_commits_after_its_body(kv: KV) -> None:

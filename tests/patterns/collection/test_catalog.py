@@ -18,6 +18,7 @@ from kvorum import (
     InvalidArgument,
     Transaction,
     UniqueViolation,
+    outside_transaction,
 )
 from kvorum.patterns import Collection, Index, Paginator, Unique, sync
 from kvorum.patterns.collection import Catalogs, reindexing
@@ -198,7 +199,8 @@ async def test_own_transactions_check_the_catalog(kv: KV) -> None:
 
     async def body(txn: Transaction) -> None:
         await script.put_to(txn, "ann", ANN, ttl=600)
-        await asyncio.create_task(reindex_once())
+        with outside_transaction():
+            await reindex_once()
 
     await kv.transaction().run(body)
     assert await ids(cities, "city") == await ids(users(kv, EMAIL), "email") == ["ann"]

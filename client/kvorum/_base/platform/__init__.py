@@ -15,7 +15,6 @@
     greenlets.py       how a caller waits: as a thread or as a greenlet of gevent
     primitives.py      locks, queues and waits that also work under gevent
     os_threads.py      threads and event loops that also work under gevent
-    gathering.py       what a task waits for in `asyncio.gather`
 
     fork_handlers.py   keeps gRPC from aborting the programs that a process starts
     poller.py          adapts the poller of grpc.aio

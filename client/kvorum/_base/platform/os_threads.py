@@ -8,7 +8,6 @@ import asyncio
 import atexit
 import selectors
 import threading
-from asyncio.selector_events import BaseSelectorEventLoop
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from contextlib import ExitStack
@@ -216,7 +215,7 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
 
 def loops_watch_sockets() -> bool:
     """Return False on Windows, whose usual event loop has no `add_reader`."""
-    return _UsualLoop.add_reader is BaseSelectorEventLoop.add_reader
+    return _UsualLoop.add_reader is asyncio.SelectorEventLoop.add_reader
 
 
 def _selector_without_gevent() -> Any:

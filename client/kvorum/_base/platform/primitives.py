@@ -7,9 +7,10 @@ are written in C, and the exception of a signal handler cannot leave them in an 
 A wait of this module blocks the whole thread, with all its greenlets.
 """
 
+import sys
 from _queue import Empty, SimpleQueue
 from _thread import LockType, RLock
-from asyncio import _get_running_loop as running_loop  # None outside of an event loop
+from asyncio import AbstractEventLoop, get_running_loop
 from typing import Any
 
 from kvorum._base.platform.greenlets import active_gevent, original
@@ -30,7 +31,15 @@ __all__ = [
 
 def caller_may_block() -> bool:
     """Return False if callers share their thread, because they are greenlets."""
-    return active_gevent() is None
+    return "gevent.monkey" not in sys.modules or active_gevent() is None
+
+
+def running_loop() -> AbstractEventLoop | None:
+    """Return None outside of an event loop. That result is too slow for the path of each call."""
+    try:
+        return get_running_loop()
+    except RuntimeError:
+        return None
 
 
 def new_lock() -> LockType:

@@ -5,7 +5,6 @@ cannot ensure it: the handler does not run if the signal arrives just before the
 lock, and Python forgets a signal that arrives before a new fork has run its hooks.
 """
 
-import inspect
 import signal
 from collections.abc import Callable
 from types import FrameType
@@ -29,21 +28,6 @@ def set_signal_handler(number: int, handler: Handler) -> Handler | int | None:
     if (number, handler) not in _handlers:
         _handlers.append((number, handler))
     return signal.signal(number, handler)
-
-
-def is_signal_handler(frame: FrameType) -> bool:
-    """Whether the function has the frame below it as an argument, which it has interrupted.
-
-    `signal.getsignal` would miss a handler that has already set another one.
-    """
-    code = frame.f_code
-    if frame.f_back is None or (code.co_argcount < 2 and not code.co_flags & inspect.CO_VARARGS):
-        return False
-    names, rest, _, values = inspect.getargvalues(frame)
-    given = [values.get(name) for name in names]
-    if rest is not None and isinstance(more := values.get(rest), tuple):
-        given += more
-    return any(argument is frame.f_back for argument in given)
 
 
 def _before_fork() -> None:

@@ -8,6 +8,8 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any, Final, TypeVar
 
+from kvorum._base.threads.transaction_guard import outside_transaction
+
 T = TypeVar("T")
 
 _WAIT_SECONDS: Final = 2.0
@@ -23,7 +25,8 @@ async def clean_up(work: Coroutine[Any, Any, T], *owners: object) -> T:
 
 def start_clean_up(work: Coroutine[Any, Any, T], *owners: object) -> asyncio.Task[T]:
     """Start the work. `running_for` finds it by each of its owners."""
-    task = asyncio.get_running_loop().create_task(work, name="kvorum clean-up")
+    with outside_transaction():  # A body may release a lock that was acquired before it.
+        task = asyncio.get_running_loop().create_task(work, name="kvorum clean-up")
     _owners[task] = owners
     task.add_done_callback(_owners.pop)
     return task

@@ -6,6 +6,7 @@ from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
+from threading import get_ident
 from typing import Any, Final, Generic, TypeVar
 
 from kvorum._base.platform import forks
@@ -14,9 +15,9 @@ from kvorum._base.platform.os_threads import OSThread, new_event_loop
 from kvorum._base.platform.poller import log_unless_spurious
 from kvorum._base.platform.primitives import RLock, running_loop
 from kvorum._base.platform.process_stamp import ProcessStamp
-from kvorum._base.threads.bodies import act_for_caller
 from kvorum._base.threads.caller import run_for, start_in_caller, waits_at
 from kvorum._base.threads.together import joinable
+from kvorum._base.threads.transaction_guard import outside_transaction
 from kvorum.errors import Closed, InvalidArgument
 
 T = TypeVar("T")
@@ -38,6 +39,8 @@ class LoopThread:
         """With `borrowed`, use this event loop of the program instead. Do not call `stop` then."""
         self._stopped = False
         self._restarting = Mutex()
+        self._ident: int | None = None
+        """Identifies the thread of the event loop. None if that is not known."""
         if borrowed is None:
             self._start()
         else:
@@ -52,7 +55,7 @@ class LoopThread:
     @property
     def is_current(self) -> bool:
         """Whether the caller runs in the event loop of this thread."""
-        return running_loop() is self._loop
+        return (self._ident is None or self._ident == get_ident()) and running_loop() is self._loop
 
     @property
     def may_start_here(self) -> bool:
@@ -86,7 +89,6 @@ class LoopThread:
         While the caller waits, it runs the functions that are put into `box`. If the caller is
         interrupted, the coroutine is cancelled. Raises like `submit`.
         """
-        act_for_caller(coroutine)
         if box is None and (together := joinable(self.call)) is not None:
             return together.call(coroutine)
         box = box or mailbox()
@@ -130,8 +132,9 @@ class LoopThread:
 
         Finalizers may call this, in any thread.
         """
-        if not (self.is_here and self._schedule(_Request(coroutine, lambda _: None))):
-            coroutine.close()
+        with outside_transaction():
+            if not (self.is_here and self._schedule(_Request(coroutine, lambda _: None))):
+                coroutine.close()
 
     def call_soon(self, function: Callable[..., object], *arguments: object) -> None:
         """Call a function in the event loop. Does nothing if the event loop is gone."""
@@ -157,7 +160,7 @@ class LoopThread:
             self._thread.join()
 
     def _start(self) -> None:
-        self._loop = new_event_loop()
+        self._loop, self._ident = new_event_loop(), None
         self._loop.set_exception_handler(log_unless_spurious)
         self._stopping: asyncio.Future[Mailbox] = self._loop.create_future()
         self._lock = RLock()
@@ -185,7 +188,7 @@ class LoopThread:
             return not self._stopped
 
     def _run(self) -> None:
-        loop = self._loop
+        loop, self._ident = self._loop, get_ident()
         serving = loop.create_task(self._serve())
         while not serving.done():
             # A task passes these on to its caller, and also raises them here.

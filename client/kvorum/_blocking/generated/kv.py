@@ -343,8 +343,10 @@ class BlockingKV(BlockingReader):
 
         If the body raises an exception, the transaction ends and nothing is written.
 
-        The body has to use the store through its argument. Its other calls of this namespace raise
-        `InvalidArgument`, except those of caches and flags, and reads of an earlier revision.
+        The body, and all work that it awaits, has to use the store through its argument. Other
+        calls of this namespace raise `InvalidArgument`, except those of caches and flags, reads of
+        an earlier revision, and calls in `kvorum.outside_transaction`. If the body starts a task
+        and does not it, the calls of this task wait until the body has ended.
 
         Args:
             attempts: how often the body may run.

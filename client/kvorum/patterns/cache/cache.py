@@ -44,6 +44,7 @@ from kvorum.toolkit import (
     has_hash_tag,
 )
 from kvorum.toolkit._fallback import guarded
+from kvorum.toolkit._transactions import unguarded_methods
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -76,6 +77,7 @@ class CacheStatistics:
     """Refreshes of stale values that raised an error."""
 
 
+@unguarded_methods
 class Cache(Generic[T]):
     """A cache for computed values with tags. One caller at a time computes a missing value.
 

@@ -46,6 +46,7 @@ from kvorum.toolkit import (
     take_turn,
 )
 from kvorum.toolkit._inner import prepare_at_opening
+from kvorum.toolkit._transactions import unguarded_methods
 from kvorum.transaction import Transaction
 
 T = TypeVar("T")
@@ -87,6 +88,7 @@ class Explanation:
         return Reason.STALE if self.stale and self.error is None else self.decided_by
 
 
+@unguarded_methods
 class FeatureFlags:
     """Feature flags that are evaluated without a round trip.
 

@@ -53,6 +53,7 @@ from kvorum.toolkit import (
     steady_ns,
 )
 from kvorum.toolkit._moved_time import moved_time
+from kvorum.transaction import outside_transaction
 
 T = TypeVar("T")
 
@@ -354,7 +355,8 @@ class NearCache:
     def _forgetting(self, key: Key) -> Iterator[None]:
         name = self._name(key)
         try:
-            yield
+            with outside_transaction():  # Nobody expects a commit to check a cache.
+                yield
         finally:
             self.forget(name)
 

@@ -83,7 +83,9 @@ class Counter:
     ) -> None:
         """Add as a part of a transaction: `kv.atomic()` or an attempt of `kv.transaction()`.
 
-        If the count would leave its bounds, the whole transaction fails.
+        The commit makes the addition, so this returns no sum and is not called. If the body needs
+        the sum, read the count with `get_from` first. If the count would leave its bounds, the
+        whole transaction fails.
         """
         self._inner.add_to(threads.same(transaction), n, min=min, max=max, saturate=saturate)
 

@@ -1,5 +1,5 @@
 // Lets the caches of a client learn of an outage together, so that only the first calls wait.
-import { outsideTransaction } from "../beside.js";
+import { outsideTransaction } from "../transaction-guard.js";
 import { CircuitBreaker } from "../circuit-breaker.js";
 import type { Kvorum } from "../client.js";
 import { utf8 } from "../encoding.js";

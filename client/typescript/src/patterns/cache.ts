@@ -13,7 +13,7 @@ import {
   type Rest,
   required,
 } from "../arguments.js";
-import { outsideTransaction } from "../beside.js";
+import { outsideTransaction } from "../transaction-guard.js";
 import { type Change, include } from "../change.js";
 import type { Kvorum } from "../client.js";
 import { below, fromJson, prefixRange, sha256, toJson } from "../encoding.js";

@@ -13,7 +13,7 @@ import {
   type Rest,
   revisionOf,
 } from "../arguments.js";
-import { outsideTransaction } from "../beside.js";
+import { outsideTransaction } from "../transaction-guard.js";
 import { type Change, conflict, include } from "../change.js";
 import { CONDITION, checksOf, type Kvorum, SCAN_PAGE_SIZE } from "../client.js";
 import {

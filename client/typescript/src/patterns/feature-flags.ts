@@ -3,7 +3,7 @@
 // The copy has the state of one revision, and the later writes of this process. In an outage,
 // checks use the last copy.
 import { boolean, type CallOptions, checkClient, type Rest, wrongType } from "../arguments.js";
-import { outsideTransaction } from "../beside.js";
+import { outsideTransaction } from "../transaction-guard.js";
 import type { Kvorum } from "../client.js";
 import { checkName, prefixRange, utf8 } from "../encoding.js";
 import { clientError, type KvorumError } from "../errors.js";

@@ -2,7 +2,7 @@
 //
 // The caller counts the TTL from the moment at which it has sent the last successful write. It
 // therefore considers the record lost before the store does.
-import { outsideTransaction } from "../beside.js";
+import { outsideTransaction } from "../transaction-guard.js";
 import type { Kvorum } from "../client.js";
 import { clientError, hasReason, type KvorumError } from "../errors.js";
 import type { DeepPartial, Operation } from "../generated/kvorumpb/v1/command.js";

@@ -7,7 +7,7 @@ import { randomBytes } from "node:crypto";
 import { hostname } from "node:os";
 import { CALL, callable, checkClient, nonNegative, type OptionsOf, options } from "../arguments.js";
 import { positive, type Rest, text } from "../arguments.js";
-import { outsideTransaction } from "../beside.js";
+import { outsideTransaction } from "../transaction-guard.js";
 import { type Change, include } from "../change.js";
 import type { Kvorum } from "../client.js";
 import { escapePart, prefixRange, toJson, utf8 } from "../encoding.js";

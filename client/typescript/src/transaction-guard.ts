@@ -18,15 +18,24 @@ export async function runBody<T>(scope: object, work: () => T | Promise<T>): Pro
   }
 }
 
-/** For caches, flags and work in the background, which nobody expects a commit to check. */
+/**
+ * Runs work that may call the client, even in the body of a transaction. Its calls are no part of
+ * the transaction: the commit does not check them, and each attempt repeats them.
+ */
 export const outsideTransaction = <T>(work: () => T): T => current.run(undefined, work);
 
 export function refuseInBody(scope: object): void {
   for (let body = current.getStore(); body; body = body.outer) {
     if (body.scope !== scope) continue;
     throw new TypeError(
-      "this call would be no part of the transaction whose body makes it: use the methods of txn, " +
-        "or getFrom(txn), putTo(txn) and addTo(txn) of a pattern, or make the call before or after",
+      "this call would be no part of the transaction whose body makes it. Read with txn.get(), " +
+        "txn.list(), or getFrom(txn) of a Counter or Collection, and await these reads. Write with " +
+        "txn.put(), txn.add(), txn.delete(), addTo(txn) of a Counter, putTo(txn) of a Collection " +
+        "or Queue, or deleteFrom(txn) of a Collection. A write happens at the commit, so it " +
+        "returns neither a sum nor an earlier value. If you need one, read it first, as in " +
+        "`const number = (await counter.getFrom(txn)) + 1` before `counter.addTo(txn)`. Make all " +
+        "other calls, such as those of locks, limits and sessions, before or after the " +
+        "transaction. A logger or work in the background makes its calls in outsideTransaction()",
     );
   }
 }
