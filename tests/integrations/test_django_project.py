@@ -21,6 +21,7 @@ from kvorum.integrations.shared_store import close_shared_stores
 from kvorum.patterns.sync import FeatureFlags, Lock
 from tests.integrations import django_site
 from tests.integrations.silence import silent
+from tests.support.client.outages import unreachable_target
 from tests.support.programs import run_program
 
 pytestmark = pytest.mark.slow
@@ -47,6 +48,14 @@ def test_all_threads_get_the_same_store_and_the_same_flags() -> None:
     get_flags().wait_for(FeatureFlags(get_store()).turn_on("search"))
     assert get_flags().is_enabled("search")
     assert not get_flags("other").is_enabled("search", default=False)
+
+
+def test_a_worker_that_starts_in_an_outage_uses_the_defaults_of_flags() -> None:
+    with (
+        unreachable_target() as target,
+        override_settings(KVORUM={"target": target, "timeout": 0.1}),
+    ):
+        assert [get_flags().is_enabled("sale", default=on) for on in (True, False)] == [True, False]
 
 
 async def test_async_views_exclude_each_other_with_a_lock() -> None:
@@ -151,9 +160,8 @@ def test_a_worker_waits_once_for_an_outage_and_still_uses_namespaces_that_answer
     with silent(get_store()) as first, silent(evicting_store.find(get_store(), "away")) as second:
         for _ in range(2):
             assert plain.set_many({"a": 1}) == away.set_many({"a": 1}) == ["a"]
-            for call in get_flags, plain.lock("report").locked:
-                with pytest.raises(kvorum.DeadlineExceeded):
-                    call()
+            with pytest.raises(kvorum.DeadlineExceeded):
+                plain.lock("report").locked()
         assert (first.seconds, second.seconds) == (FAILOVER_SECONDS, 0)
         healthy = cache(prefix="healthy", max_size="1GiB")
         healthy.set("a", 2)

@@ -22,7 +22,7 @@ import kvorum
 from kvorum._tools.admin.access import AccessAdmin
 from kvorum._tools.local_cluster.processes import free_ports
 from kvorum.integrations import STORE_IS_AWAY
-from kvorum.integrations.django import get_flags, get_store
+from kvorum.integrations.django import get_store
 from kvorum.integrations.django.management.commands.kvorum_worker import Command
 from kvorum.integrations.django.tasks import KvorumBackend, TaskAborted, task_options, worker
 from kvorum.integrations.django.tasks.framework import InvalidTask, TaskResultDoesNotExist, signals
@@ -490,11 +490,10 @@ def test_only_the_first_request_waits_during_an_outage(monkeypatch: pytest.Monke
     monkeypatch.setattr("kvorum.integrations.django.tasks.backend.FAILOVER_SECONDS", 0.05)
     monkeypatch.setattr(kvorum, "open_sync", partial(kvorum.open_sync, timeout=0.05))
     with override_settings(KVORUM={"target": f"kvorum://127.0.0.1:{free_ports(1)[0]}"}):
-        for call in (tasks.echo.enqueue, get_flags):
-            with pytest.raises(STORE_IS_AWAY):
-                call()
-            with pytest.raises(STORE_IS_AWAY, match="has not answered since an earlier call"):
-                call()
+        with pytest.raises(STORE_IS_AWAY):
+            tasks.echo.enqueue()
+        with pytest.raises(STORE_IS_AWAY, match="has not answered since an earlier call"):
+            tasks.echo.enqueue()
 
 
 def test_the_name_of_a_queue_leaves_room_in_the_id() -> None:

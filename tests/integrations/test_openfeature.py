@@ -113,8 +113,7 @@ async def test_the_first_evaluation_loads_the_flags(kv: KV) -> None:
         with pytest.raises(ProviderNotReadyError):
             api.set_provider_and_wait(provider)
         assert api.get_client().get_provider_status() == ProviderStatus.ERROR
-        assert api.get_client().get_boolean_value("checkout", True) is True
-        await eventually(lambda: not api.get_client().get_boolean_value("checkout", True))
+        assert api.get_client().get_boolean_value("checkout", True) is False
         assert api.get_client().get_provider_status() == ProviderStatus.READY
     finally:
         api.clear_providers()

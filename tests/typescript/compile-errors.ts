@@ -1,5 +1,6 @@
 // The build fails if the compiler accepts one of these calls. They never run.
 import type { Kvorum } from "../client.js";
+import type { FeatureFlags } from "../patterns/feature-flags.js";
 import type { RateLimiter } from "../patterns/rate-limiter.js";
 
 declare const kv: Kvorum;
@@ -36,3 +37,10 @@ limiter.check("a").then(({ resetAtMs }) => new Date(resetAtMs));
 limiter.check("a").then((json): Record<string, number | boolean> => json);
 // @ts-expect-error: the result has a type
 limiter.check("a").then((decision) => decision.unknown);
+
+// A flag can have other values than its default.
+declare const flags: FeatureFlags;
+const colour = flags.value("colour", {}, "red");
+const limit = flags.value("limit", {}, 5);
+const isOn = flags.value("sale", {}, false);
+void [colour === "blue", limit === 6, isOn === true, flags.value("plan", {}, { price: 1 }).price];

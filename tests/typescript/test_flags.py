@@ -2,17 +2,22 @@
 
 import asyncio
 import json
+import random
+from itertools import product
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 import kvorum
 from kvorum._tools.local_cluster.cluster import LocalCluster
 from kvorum.patterns import FeatureFlags
+from tests.support.client.outages import unreachable_target
 from tests.support.cluster import lasting_nodes as shared
 from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.node.secured import SecuredNode
 from tests.support.typescript import Thrown, TypeScript, both, connected
+from tests.support.typescript_calls import run
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -51,6 +56,10 @@ async def test_both_copies_decide_alike(example: Path, node: SecuredNode) -> Non
         stored = await ours.get("half")
         assert stored is not None
         assert (stored.enabled, stored.percentage, len(stored.variants)) == (False, 50, 2)
+        await ts("flags.turnOn('half')")
+        assert await ours.get("half") == stored.replace(enabled=True)
+        await ts("(await flags.turnOff('switch'), flags.turnOn('switch'))")
+        assert await ts("flags.isEnabled('switch')") is True
         assert await ts("(await flags.turnOn('new'), flags.isEnabled('new'))") is True
         await ours.delete("new")
         await until(ts, "!flags.isEnabled('new', {}, false)")
@@ -64,7 +73,8 @@ async def test_both_copies_decide_alike(example: Path, node: SecuredNode) -> Non
             "flags.isEnabled('unknown')": "UNKNOWN_FLAG",
             "flags.isEnabled('broken')": "not a feature flag",
             "flags.isEnabled('half', 'ann', false)": "a context such as",
-            "flags.isEnabled('half', {id: 7}, false)": "as userId",
+            "flags.isEnabled('half', {id: 7})": "as userId",
+            "(await flags.set('a', {percentage: 0}), flags.turnOn('a'))": "off for all users",
             "flags.isEnabled('half', {userId: {id: 7}}, false)": "the ID of the user",
             "flags.set('a', {enabled: true})": "off for all users",
             "setFlag(kv, 'a', {variants: {a: 1}})": "off for all users",
@@ -72,6 +82,90 @@ async def test_both_copies_decide_alike(example: Path, node: SecuredNode) -> Non
         }.items():
             with pytest.raises(Thrown, match=error):
                 await ts(call)
+
+
+async def test_each_context_gets_the_same_answer_or_refusal(
+    example: Path, node: SecuredNode
+) -> None:
+    def answer(name: str, context: Any, default: bool | None) -> bool | str:
+        try:
+            return ours.is_enabled(name, context, default=default)
+        except kvorum.InvalidArgument, kvorum.UnknownFlag:
+            return "refused"
+
+    chance, big = random.Random(7), 2**60 + 1
+    names = ["user_id", "userId", "team", "id", "_uid"]
+    scalars: list[Any] = [42, "42", "042", 1, True, False, None, 0, "", "ann", 1.5, "1.5", str(big)]
+    values = [*scalars, "\udc80x", [42, "a"], [[42]], {"a": 1}]
+    contexts = [
+        {name: chance.choice(values) for name in chance.sample(names, chance.randrange(4))}
+        for _ in range(400)
+    ]
+    flags = [f"f{number}" for number in range(30)]
+    async with both(example, node) as (kv, ts), FeatureFlags(kv) as ours:
+        for name in flags:
+            await ours.set(
+                name,
+                percentage=chance.choice([0, 0, 50]),
+                users=chance.choice([[], [], [42, big]]),
+                where={
+                    attribute: chance.sample([*scalars, big, 1.0], 5)
+                    for attribute in chance.sample(names, chance.randrange(3))
+                },
+            )
+        await ts(OPEN)
+        await ts("void process.removeAllListeners('warning')")
+        await ts(f"void (globalThis.contexts = {json.dumps(contexts)})")
+        seen = set[bool | str]()
+        for name, default in product([*flags, "unknown"], (None, True)):
+            expected = [answer(name, context, default) for context in contexts]
+            check = f"flags.isEnabled('{name}', one{', true' if default else ''})"
+            body = f"try {{ return {check} }} catch {{ return 'refused' }}"
+            assert await ts(f"contexts.map((one) => {{ {body} }})") == expected, await ours.get(
+                name
+            )
+            seen.update(expected)
+        assert seen == {True, False, "refused"}
+
+
+async def test_flags_keep_no_program_running(example: Path, node: SecuredNode) -> None:
+    """The program ends while its watch is open, although it has awaited another watch."""
+    opening = 'const { FeatureFlags } = await import("./dist/index.js");'
+    program = """
+        const kv = Kvorum.open(), flags = await FeatureFlags.open(kv);
+        const watch = await kv.watch({ key: "later", progressIntervalMs: 100 }).begin();
+        await kv.put("flag:sale", { enabled: true, percentage: 100, salt: null, users: [],
+            where: {}, variants: {}, weights: {}, description: "" });
+        while (!flags.isEnabled("sale", {}, false)) await kv.get("a");
+        let messages = 0;
+        for await (const _ of watch.revisions({ progress: true })) if (++messages > 3) break;
+        console.log(flags.isEnabled("sale"));
+    """
+    access = {"KVORUM_TLS_CA": str(node.certificates.tls().ca)}
+    access |= {"KVORUM_TARGET": node.address, "KVORUM_TOKEN": node.tokens["administrator"]}
+    assert await run(example, opening + program, **access) == "true\n"
+    program = """
+        process.removeAllListeners("warning");
+        const flags = await FeatureFlags.open(Kvorum.open({ timeoutMs: 200 }));
+        console.log(flags.isEnabled("sale", {}, false));
+    """
+    with unreachable_target() as target:
+        assert await run(example, opening + program, KVORUM_TARGET=target) == "false\n"
+
+
+async def test_dropped_flags_end_their_watch(example: Path, node: SecuredNode) -> None:
+    async with both(example, node) as (kv, ts):
+        await ts("""(async () => {
+            (await import("node:v8")).setFlagsFromString("--expose-gc");
+            globalThis.gc = (await import("node:vm")).runInNewContext("gc");
+            const watch = kv.watchInBackground.bind(kv);
+            kv.watchInBackground = (options) => watch((globalThis.watched = options));
+            await FeatureFlags.open(kv);
+        })()""")
+        await until(ts, "(gc(), watched.signal.aborted)")
+        await FeatureFlags(kv).turn_on("sale")
+        await ts(OPEN)
+        assert await ts("[flags.isEnabled('sale'), watched.signal.aborted]") == [True, False]
 
 
 async def test_a_copy_is_loaded_again_if_its_history_is_gone(
@@ -82,8 +176,8 @@ async def test_a_copy_is_loaded_again_if_its_history_is_gone(
         await ts("setFlag(kv, 'z', {percentage: 100}, '{flag}')")
         await ts("""batchPut(kv, await kv.get('{flag}:z').then((flag) =>
             [...Array(1000).keys()].map((n) => [`{flag}:${n}`, flag])))""")
-        await ts("""void (kv.watch = function (options) {
-            delete this.watch;
+        await ts("""void (kv.watchInBackground = function (options) {
+            delete this.watchInBackground;
             const revisions = async function* () {
                 await new Promise((resolve) => (globalThis.resume = resolve));
                 yield* kv.watch(options).revisions();

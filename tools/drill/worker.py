@@ -94,7 +94,7 @@ class Worker:
     async def start(self) -> None:
         """Check the flag after the store has answered, so that it has no reason to be off."""
         await self._call(self._kv.get, "ready")
-        if not self._caller.blocks:  # Only blocking checks wait for the flags by themselves.
+        if not self._caller.blocks:  # The first check would block the event loop.
             await self._call(self._flags.wait_for, 0)
         self._expect(await self._call(self._flags.is_enabled, FLAG, default=False), FLAG_IS_OFF)
 

@@ -22,7 +22,7 @@ from typing import Any, Final, Self, TypeVar
 
 from kvorum._base.platform import forks
 from kvorum._base.platform.os_threads import OSThread, new_event_loop
-from kvorum._base.platform.primitives import RLock
+from kvorum._base.platform.primitives import RLock, running_loop
 from kvorum._base.platform.process_stamp import ProcessStamp
 from kvorum._base.protocol.declined import DECLINED
 from kvorum._base.threads.clean_up import clean_up
@@ -117,6 +117,14 @@ class Connection:
         other.origin = self
         other.serve_threads(thread)
         return other, thread
+
+    @property
+    def runs_in_this_loop(self) -> bool:
+        """Whether the backend runs in the event loop of the caller."""
+        if self._thread is not None:
+            return self._thread.is_current
+        loop = running_loop()
+        return loop is not None and self.resolver_here() is not None and self._loop in (None, loop)
 
     def resolver_here(self) -> Resolver | None:
         """Return the result of `resolver` if the backend is open in this process."""

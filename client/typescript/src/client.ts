@@ -338,6 +338,11 @@ export class Kvorum {
     return new Watch(this, this.connection.feeds, options);
   }
 
+  /** Only for patterns: a watch that does not keep the program running. */
+  watchInBackground<T>(options: WatchOptions): Watch<T> {
+    return new Watch(this, this.connection.backgroundFeeds, options);
+  }
+
   /** Begins checks and writes that take effect together, with `commit`. */
   atomic(): Atomic {
     return new Atomic(this);

@@ -58,6 +58,7 @@ export interface Way {
 export class Connection {
   readonly timeoutMs: number;
   readonly feeds: Feeds;
+  readonly backgroundFeeds: Feeds;
   private readonly ending = new AbortController();
   private readonly nodes: Nodes;
   private readonly partitions = new Map<string, Nodes>();
@@ -78,6 +79,7 @@ export class Connection {
     const ms = 2 * patienceMs < ATTEMPT_MS ? patienceMs : undefined;
     this.nodes = new Nodes(options.addresses, this.dialer, options.namespace || "default", ms);
     this.feeds = new Feeds(this.nodes);
+    this.backgroundFeeds = new Feeds(this.nodes, { isBackground: true });
     setMaxListeners(0, this.ending.signal);
   }
 

@@ -8,6 +8,7 @@
 // A stream is read only when its caller asks for more, so flow control bounds the memory.
 import { randomInt } from "node:crypto";
 import { type Client, connectivityState, type ServiceError, status } from "@grpc/grpc-js";
+import { markAsBackground } from "./background.js";
 import { metadataOf } from "./dialer.js";
 import { clientError, errorOfReply, KvorumError, serviceError } from "./errors.js";
 import { type BeginWatch, type Changes, WatchService } from "./generated/kvorumpb/v1/watch.js";
@@ -38,7 +39,11 @@ export class Feeds {
   /** Selects the address for new watches. It is random, so that clients spread over the nodes. */
   private turn = randomInt(1 << 16);
 
-  constructor(private readonly nodes: Nodes) {}
+  /** With `isBackground`, neither the streams nor their timers keep the program running. */
+  constructor(
+    private readonly nodes: Nodes,
+    private readonly options = { isBackground: false },
+  ) {}
 
   /**
    * Yields each revision whole and once. One without changes reports the beginning, or progress.
@@ -89,7 +94,8 @@ export class Feeds {
           const message = `no node has begun the watch in time: ${error.message}`;
           throw clientError(reason, message, { isOutage: true, metadata });
         }
-        await sleep(pauseMs, undefined, { signal }).catch(() => signal.throwIfAborted());
+        const ref = !this.options.isBackground;
+        await sleep(pauseMs, undefined, { signal, ref }).catch(() => signal.throwIfAborted());
       }
     }
   }
@@ -107,6 +113,7 @@ export class Feeds {
     metadata.set("kvorum-redirect", "true");
     metadata.set("kvorum-namespace", group);
     if (member) metadata.set("kvorum-member", member);
+    if (this.options.isBackground) markAsBackground(metadata);
     const link = this.link(address);
     const { path, requestSerialize, responseDeserialize } = WatchService.watch;
     const stream = untraced(() =>
@@ -125,7 +132,8 @@ export class Feeds {
     signal.addEventListener("abort", end);
     stream.on("error", () => {}); // The loop gets the errors that matter.
     const leave = () => stream.destroy(failure("is silent"));
-    let timer = setTimeout(leave, Math.max(beginMs, 1));
+    // The stream keeps the program running, so the timers need not.
+    let timer = setTimeout(leave, Math.max(beginMs, 1)).unref();
     try {
       stream.write({ begin });
       const parts: Changes[] = [];
@@ -141,7 +149,7 @@ export class Feeds {
           if (changes) yield changes;
           signal.throwIfAborted();
         }
-        timer = setTimeout(leave, SILENT_INTERVALS * begin.progressIntervalMs);
+        timer = setTimeout(leave, SILENT_INTERVALS * begin.progressIntervalMs).unref();
       }
       throw failure("has ended the stream");
     } catch (thrown) {
@@ -175,13 +183,15 @@ export class Feeds {
     if (isFaulty && performance.now() - link.openedAt >= MIN_CONNECTION_AGE_MS) forget();
     if (link.streams) return;
     // An unused connection may stay, but one that is still connecting keeps the program running.
+    // In the background, the next attempt must not begin before this one has let the program go.
+    const delayMs = this.options.isBackground ? 0 : MIN_CONNECTION_AGE_MS;
     setTimeout(() => {
       const state = link.client.getChannel().getConnectivityState(false);
       const isUseful = state === connectivityState.READY && this.links.get(address) === link;
       if (link.streams || isUseful) return;
       forget();
       this.nodes.dialer.hangUp(link.client);
-    }, MIN_CONNECTION_AGE_MS).unref();
+    }, delayMs).unref();
   }
 }
 

@@ -86,15 +86,15 @@ def has_waited(call, *arguments):
 from unittest import TestCase
 
 browser = Client()
-calls = (browser.get, "/"), (browser.post, "/order/1"), (get_store().get, "a"), (get_flags,)
+calls = (browser.get, "/"), (browser.post, "/order/1"), (get_store().get, "a")
 waited = [has_waited(*call) for call in calls * 2]
 with TestCase().assertLogs("mysite.throttles", "WARNING"):
     status = ask().status_code
-[waited, get_store().timeout, status]"""
+[waited, get_store().timeout, status, get_flags().is_enabled("sale", default=True)]"""
     project = new_project(tmp_path)
     with unreachable_target() as target:
         project.add_settings(f'{SETTINGS}KVORUM["target"] = {target!r}')
-        assert project.shell(API + program) == [[True] + [False] * 7, 5, 200]
+        assert project.shell(API + program) == [[True] + [False] * 5, 5, 200, True]
 
 
 def test_django_throttles_unblocks_and_logs_out(tmp_path: Path) -> None:

@@ -58,9 +58,9 @@ def test_errors(parse: Callable[[str], object], inputs: list[str], cause: str) -
 
 
 def test_the_explanation_names_the_percentage_above_which_a_user_gets_the_flag() -> None:
-    user, flag = Context("bob", {"zip": 1}), Flag("a", 0.0001, salt="a", where={"zip": ("1",)})
+    user, flag = Context("bob", {"zip": 2}), Flag("a", 0.0001, salt="a", where={"zip": ("1",)})
     by_attribute, by_percentage = text.reasons(flag, user)
-    assert by_attribute == 'The attribute zip is 1, but must be "1".'
+    assert by_attribute == 'The attribute zip is 2, but must be "1".'
     threshold = text.parse_percentage(by_percentage.split("only above ")[1].rstrip("."))
     assert not flag.replace(percentage=threshold - 0.0001).evaluate(user).enabled
     assert flag.replace(percentage=threshold + 0.0001).evaluate(user).enabled

@@ -58,17 +58,34 @@ async def test_a_switch_creates_a_flag_and_keeps_its_other_fields(memory: KV) ->
         await flags.turn_off("beta")
         assert not flags.is_enabled("beta", {"user_id": "alice"})
         await flags.turn_on("beta")
-        assert flags.is_enabled("beta")
+        assert flags.is_enabled("beta", {"user_id": "alice"})
         assert await flags.get("beta") == Flag(
-            "beta", percentage=100, users=frozenset(["alice"]), salt="beta", description="kept"
+            "beta", users=frozenset(["alice"]), salt="beta", description="kept"
         )
+        await flags.turn_on("off")
+        assert flags.is_enabled("off")
+
+
+@pytest.mark.parametrize("rule", [{"percentage": 10}, {"where": {"plan": ["pro"]}}, {}])
+async def test_no_switching_widens_a_rollout(memory: KV, rule: Any) -> None:
+    flags = FeatureFlags(memory)
+    await flags.set("cart", **rule)
+    before = await flags.get("cart")
+    assert before is not None
+    for is_on in True, False, False, True, True:
+        if is_on and not rule:
+            with pytest.raises(InvalidArgument, match="off for all users"):
+                await flags.turn_on("cart")
+        else:
+            await (flags.turn_on if is_on else flags.turn_off)("cart")
+            assert await flags.get("cart") == before.replace(enabled=is_on)
 
 
 async def test_a_write_succeeds_although_the_copy_is_behind(
     memory: KV, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with FeatureFlags(memory) as flags:
-        monkeypatch.setattr(flags._copy, "_apply", lambda _: flags._copy.state())
+        monkeypatch.setattr(flags._copy, "_apply", lambda *_: flags._copy.state())
         assert await flags.turn_on("a", timeout=0.2) > flags.revision
     assert "the local copy is behind" in caplog.text
 
@@ -158,7 +175,7 @@ async def test_all_flags_are_evaluated_without_the_store(kv: KV, round_trips: Ro
 @pytest.mark.parametrize("intent", [{"enabled": True}, {"variants": {"a": 1}}])
 async def test_a_flag_that_would_be_off_for_all_needs_a_rule(memory: KV, intent: Any) -> None:
     flags = FeatureFlags(memory)
-    with pytest.raises(InvalidArgument, match=r"off for all users.*turn_on\('a'\)"):
+    with pytest.raises(InvalidArgument, match=r"off for all users.*percentage=100"):
         await flags.set("a", **intent)
     assert await flags.get("a") is None
     for rule in {"percentage": 0}, {"users": iter([1])}, {"users": []}, {"where": {"a": [1]}}:
@@ -169,7 +186,7 @@ async def test_a_flag_that_would_be_off_for_all_needs_a_rule(memory: KV, intent:
 
 async def test_an_update_enables_only_a_flag_with_a_rule(memory: KV) -> None:
     flags = FeatureFlags(memory)
-    revision = await flags.turn_off("a")
+    revision = await flags.set("a", enabled=False)
     with pytest.raises(InvalidArgument, match="off for all users"):
         await flags.update("a", enabled=True)
     assert await memory.revision() == revision
@@ -180,16 +197,25 @@ async def test_an_update_enables_only_a_flag_with_a_rule(memory: KV) -> None:
     assert flags.is_enabled("a", {"user_id": 7})
 
 
-async def test_where_matches_the_id_of_the_user(memory: KV) -> None:
+async def test_an_integer_in_a_rule_matches_its_text(memory: KV) -> None:
+    flags = FeatureFlags(memory)
+    await flags.set("a", where={"team": [42, "7", 1]})
+    teams = [42, "42", 42.0, 7, ["7"], "042", "42.0", True]
+    assert [flags.is_enabled("a", {"team": one}) for one in teams] == [True] * 5 + [False] * 3
+
+
+@pytest.mark.parametrize("name", ["user_id", "userId"])
+async def test_where_matches_the_id_of_the_user(memory: KV, name: str) -> None:
     async with FeatureFlags(memory) as flags:
-        await flags.set("a", where={"user_id": [7, ID, None], "plan": ["pro"]})
+        await flags.set("a", where={name: [7, ID, None], "plan": ["pro"]})
         for user, expected in (7, True), ("7", True), (ID, True), (8, False), (None, False):
             assert flags.is_enabled("a", {"user_id": user, "plan": "pro"}) is expected
+            assert flags.is_enabled("a", {"userId": user, "plan": "pro"}) is expected
             assert flags.is_enabled("a", Context(user, {"plan": "pro"})) is expected
             assert not flags.is_enabled("a", {"user_id": user, "plan": "free"})
         # OpenFeature has a targeting key, so `user_id` can be an ordinary attribute there.
-        assert flags.is_enabled("a", Context("account-1", {"user_id": 7, "plan": "pro"}))
-        assert not flags.is_enabled("a", Context(7, {"user_id": 8, "plan": "pro"}))
+        assert flags.is_enabled("a", Context("account-1", {name: 7, "plan": "pro"}))
+        assert not flags.is_enabled("a", Context(7, {name: 8, "plan": "pro"}))
 
 
 @pytest.mark.parametrize(
@@ -238,9 +264,9 @@ async def test_a_change_between_loading_and_watching_is_not_lost(
     await admin.set("checkout")
     begin = LocalCopy._begin
 
-    async def late(self: LocalCopy, since: int) -> Any:
+    async def late(self: LocalCopy, records: Any, since: int) -> Any:
         await admin.set("checkout", percentage=100)
-        return await begin(self, since)
+        return await begin(self, records, since)
 
     monkeypatch.setattr(LocalCopy, "_begin", late)
     async with FeatureFlags(kv) as flags:
@@ -356,19 +382,44 @@ async def test_an_id_of_a_user_may_be_a_number(kv: KV) -> None:
 
 @pytest.mark.parametrize(
     ("wrong", "advice"),
-    [({"user_id": 5.5}, "not float"), ({"userId": 1}, "as user_id"), ({"id": iter([1])}, "list")],
+    [({"user_id": 5.5}, "not float"), ({"user_id": 1, "userId": 2}, "only one")],
 )
-async def test_a_default_does_not_hide_an_invalid_context(kv: KV, wrong: Any, advice: str) -> None:
+@pytest.mark.parametrize("name", ["half", "not created yet"])
+async def test_a_default_does_not_hide_an_invalid_context(
+    kv: KV, wrong: Any, advice: str, name: str
+) -> None:
     async with FeatureFlags(kv) as flags:
-        await flags.set("half", percentage=50, where={"id": [1]})
+        await flags.set("half", percentage=50)
         for check in (
-            lambda: flags.is_enabled("half", wrong, default=False),
-            lambda: flags.value("half", wrong, False),
+            lambda: flags.is_enabled(name, wrong, default=False),
+            lambda: flags.value(name, wrong, False),
             lambda: flags.evaluate_all(wrong),
         ):
             with pytest.raises(InvalidArgument, match=advice):
                 check()
-        assert flags.explain("half", wrong).reason is Reason.ERROR
+        assert flags.explain(name, wrong).reason is Reason.ERROR
+
+
+@pytest.mark.parametrize(
+    ("rule", "advice"), [({"percentage": 50}, "as user_id"), ({"where": {"groups": [1]}}, "list")]
+)
+async def test_no_new_rule_makes_a_check_with_a_default_raise(
+    kv: KV, caplog: pytest.LogCaptureFixture, rule: Any, advice: str
+) -> None:
+    warn_once.cache_clear()
+    flags, context = FeatureFlags(kv), {"uid": 1, "groups": iter([1])}
+    for name in "a", "b":
+        await flags.turn_on(name)
+    assert flags.is_enabled("a", context)
+    await flags.update("a", **rule)
+    for default in True, False:
+        assert flags.is_enabled("a", context, default=default) is default
+        assert flags.value("a", context, default) is default
+    assert flags.evaluate_all(context) == {"b": True}
+    [warning] = caplog.messages
+    assert advice in warning
+    with pytest.raises(InvalidArgument, match=advice):
+        flags.is_enabled("a", context)
 
 
 async def test_a_context_needs_no_user(memory: KV) -> None:
@@ -481,13 +532,9 @@ async def test_invalid_flags_are_not_written(
 # Updates of the copy.
 
 
-async def test_a_check_needs_loaded_flags(kv: KV) -> None:
+async def test_new_flags_are_stale_and_can_be_opened_once(kv: KV) -> None:
     flags = FeatureFlags(kv)
     assert (flags.revision, flags.staleness, flags.is_stale) == (0, math.inf, True)
-    with pytest.raises(InvalidArgument, match="wait_for"):
-        flags.is_enabled("a", default=True)
-    with pytest.raises(InvalidArgument, match="wait_for"):
-        flags.value("a", None, 1)
     async with flags:
         with pytest.raises(InvalidArgument, match="already opened"):
             await flags.__aenter__()
@@ -555,9 +602,9 @@ async def test_flags_are_loaded_again_after_a_compaction(
     monkeypatch.setattr(local_copy, "_PAUSE_SECONDS", 0.01)
     changed = LocalCopy._apply
 
-    def compacted(self: LocalCopy, changes: Any) -> Any:
+    def compacted(self: LocalCopy, records: Any, changes: Any) -> Any:
         if self is not flags._copy or changes.revision < revision:
-            return changed(self, changes)
+            return changed(self, records, changes)
         monkeypatch.setattr(LocalCopy, "_apply", changed)
         raise Compacted("too old")
 

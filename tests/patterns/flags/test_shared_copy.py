@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import threading
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -11,15 +12,17 @@ from unittest.mock import patch
 import pytest
 
 import kvorum
-from kvorum import KV, Closed, InvalidArgument, NamespaceNotFound, Unavailable
+from kvorum import KV, Closed, NamespaceNotFound, Unavailable
 from kvorum.patterns import FeatureFlags, sync
 from kvorum.patterns.flags import flags as module
 from kvorum.patterns.flags import local_copy
 from kvorum.patterns.flags.records import FlagSet, Records
 from kvorum.patterns.flags.rules import Flag
-from tests.support.client.outages import connect
+from tests.support.client.outages import connect, unreachable_target
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.programs import run_program
+
+ON = Flag("sale", salt="sale", percentage=100).encode()
 
 
 def tasks() -> set[asyncio.Task[Any]]:
@@ -93,14 +96,14 @@ async def test_checks_see_recent_writes_before_the_copy_is_loaded(memory: KV) ->
     await flags.update("updated", enabled=False)
     await flags.delete("deleted")
     assert tasks() <= others
-    assert (flags.is_enabled("set"), flags.is_enabled("updated")) == (True, False)
-    with pytest.raises(InvalidArgument, match="not loaded"):  # The store may have other flags.
-        flags.evaluate_all()
-    with pytest.raises(kvorum.UnknownFlag):
-        flags.is_enabled("deleted")
-    later = local_copy.monotonic() + module.DEFAULT_STALE_SECONDS
-    with patch.object(local_copy, "monotonic", return_value=later), pytest.raises(Unavailable):
-        flags.is_enabled("set")
+    with patch.object(local_copy, "read_without_loop", return_value=None):  # The store is slow.
+        assert (flags.is_enabled("set"), flags.is_enabled("updated")) == (True, False)
+        assert flags.evaluate_all() == {"set": True, "updated": False}
+        with pytest.raises(kvorum.UnknownFlag):
+            flags.is_enabled("deleted")
+        later = local_copy.monotonic() + module.DEFAULT_STALE_SECONDS
+        with patch.object(local_copy, "monotonic", return_value=later), pytest.raises(Unavailable):
+            flags.is_enabled("set")
     await flags.wait_for(0)
     await memory.delete("flag:set")
     await eventually(lambda: not flags.is_enabled("set", default=False))
@@ -110,7 +113,7 @@ async def test_checks_return_defaults_until_an_outage_ends(
     memory: KV, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(local_copy, "_PAUSE_SECONDS", 0.001)
-    await FeatureFlags(memory).turn_on("sale")
+    await memory.put("flag:sale", ON, type="bytes")
     kv, connection = connect(memory)
     connection.is_down = True
     with pytest.raises(kvorum.DeadlineExceeded):
@@ -125,6 +128,85 @@ async def test_checks_return_defaults_until_an_outage_ends(
     await eventually(lambda: FeatureFlags(kv).is_enabled("sale", default=False))
 
 
+@pytest.mark.parametrize("opens", [True, False], ids=["in a lifespan", "by the check"])
+@pytest.mark.parametrize("kind", ["memory", "exclusive", "directory", "partition"])
+async def test_the_first_check_in_an_event_loop_gives_the_stored_answer(
+    kind: str, opens: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "BRIEF_WAIT_SECONDS", DEADLINE_SECONDS)
+    whole = kvorum.open("memory:" if kind == "memory" else tmp_path, exclusive=kind == "exclusive")
+    try:
+        kv = await whole if opens else whole
+        if kind == "partition":
+            await kv.namespaces.create("shop", partitions=2)
+            kv = kv.namespace("shop").partition("a")
+        await kv.put("flag:99", ON, type="bytes")
+        flags = FeatureFlags(kv)
+        assert flags.is_enabled("99", default=False)
+        await kv.delete("flag:99")
+        await eventually(lambda: not flags.is_enabled("99", default=False))
+    finally:
+        await whole.close()
+
+
+async def test_an_exclusive_store_loads_the_flags_before_their_first_check(tmp_path: Path) -> None:
+    async with kvorum.open(tmp_path, exclusive=True) as kv:
+        await kv.put("flag:sale", ON, type="bytes")
+        flags = FeatureFlags(kv)
+        await eventually(lambda: flags.revision > 0)
+
+
+async def test_a_worker_that_starts_in_an_outage_blocks_only_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(module, "BRIEF_WAIT_SECONDS", 0.1)
+    with (
+        unreachable_target() as target,
+        patch.object(local_copy, "read_without_loop", wraps=local_copy.read_without_loop) as read,
+    ):
+        async with kvorum.open(target) as kv:
+            assert all(FeatureFlags(kv).is_enabled("sale", default=True) for _ in range(9))
+    assert read.call_count == 1
+
+
+async def test_checks_return_defaults_without_the_permission(
+    memory: KV, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(local_copy, "_PAUSE_SECONDS", 0)
+    flags = FeatureFlags(memory)
+    with patch.object(Records, "read", side_effect=kvorum.PermissionDenied("no role")):
+        assert flags.is_enabled("sale", default=True)
+        with pytest.raises(kvorum.PermissionDenied):
+            flags.is_enabled("sale")
+    assert "no role" in caplog.text
+    await memory.put("flag:sale", ON, type="bytes")
+    await eventually(lambda: flags.is_enabled("sale", default=False))
+
+
+async def test_dropped_flags_end_their_task_and_free_their_store(
+    memory: KV, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(local_copy, "_UNUSED_SECONDS", 0.005)
+    await memory.put("flag:invalid", 1)
+    kv, others = memory.namespace("default"), tasks()
+    flags, store = FeatureFlags(kv), weakref.ref(kv)
+    await flags.wait_for(await memory.put("flag:sale", ON, type="bytes"))
+    await asyncio.sleep(0.03)
+    assert len(tasks() - others) == 1
+    del flags, kv
+    await eventually(lambda: tasks() <= others)
+    gc.collect()
+    assert store() is None
+
+    await memory.put("flag:new", ON, type="bytes")
+    assert FeatureFlags(memory).is_enabled("new")
+    await eventually(lambda: bool(tasks() - others), pause_seconds=0)
+    await eventually(lambda: tasks() <= others)
+    away, connection = connect(memory)
+    connection.is_down = True
+    assert FeatureFlags(away).is_enabled("new", default=False)
+
+
 async def test_opening_loads_the_flags_that_exist_by_then(tmp_path: Path) -> None:
     kv = kvorum.open(tmp_path)
     flags = FeatureFlags(kv)
@@ -137,7 +219,7 @@ async def test_opening_loads_the_flags_that_exist_by_then(tmp_path: Path) -> Non
 
 
 async def test_opening_waits_only_briefly_and_can_be_cancelled() -> None:
-    async def silent(*_: object) -> None:
+    async def silent(*_: object, **__: object) -> None:
         has_begun.set()
         await answers.wait()
         raise Closed("the test has ended")
@@ -185,7 +267,8 @@ async def test_the_task_ends_with_its_namespace(memory: KV) -> None:
             await flags.wait_for(0)
         if name == "first":  # Later, checks use the last copy.
             with pytest.raises(NamespaceNotFound):
-                flags.is_enabled("sale", default=False)
+                flags.is_enabled("sale")
+            assert flags.is_enabled("sale", default=True)
         await memory.namespaces.create("shop")
         await flags.wait_for(await flags.turn_on(name))
         assert flags.is_enabled(name)
@@ -237,7 +320,7 @@ def test_only_a_check_without_a_default_waits_for_a_slow_store(
     monkeypatch.setattr(module, "BRIEF_WAIT_SECONDS", 0.01)
     with kvorum.open_sync("memory:", timeout=DEADLINE_SECONDS) as kv:
         flags = sync.FeatureFlags(kv)
-        kv.put("flag:sale", Flag("sale", salt="sale", percentage=100).encode(), type="bytes")
+        kv.put("flag:sale", ON, type="bytes")
         assert not flags.is_enabled("sale", default=False)
         with patch.object(kv, "run", side_effect=AssertionError):
             assert not flags.is_enabled("sale", default=False)

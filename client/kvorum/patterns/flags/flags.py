@@ -24,8 +24,8 @@ from kvorum.kv import KV
 from kvorum.patterns.flags import rules
 from kvorum.patterns.flags.local_copy import (
     BRIEF_WAIT_SECONDS,
-    MISTAKES,
     LocalCopy,
+    is_mistake,
     log,
     log_invalid,
     shared_copy,
@@ -45,7 +45,7 @@ from kvorum.toolkit import (
     store_identity,
     take_turn,
 )
-from kvorum.toolkit._inner import prepare_at_opening
+from kvorum.toolkit._inner import is_exclusive, prepare_at_opening, runs_in_this_loop
 from kvorum.toolkit._transactions import unguarded_methods
 from kvorum.transaction import Transaction
 
@@ -96,14 +96,14 @@ class FeatureFlags:
         await flags.set("checkout", percentage=10, users=["alice"])
         if flags.is_enabled("checkout", {"user_id": "bob"}, default=False): ...
 
-    Each process has a local copy, which is updated until the store is closed. All objects with the
-    same store and name share it. With `open_sync`, the first check loads it, and waits up to two
-    seconds. `is_enabled` without a default waits during the timeout of the store. If the store does
-    not answer in this time, checks return their defaults until the copy is loaded.
+    Each process has a local copy, which all objects with the same store and name share. It is
+    updated until the store is closed, or until no such object has existed for 5 to 10 seconds. The
+    first check loads it, and waits up to two seconds. If the store does not answer in this time,
+    checks return their defaults until the copy is loaded. With `open_sync`, `is_enabled` without a
+    default waits during the timeout of the store.
 
-    With asyncio, a check cannot wait. Opening the store waits up to two seconds for the flags that
-    were created before, and `await flags.wait_for(0)` waits for others. An earlier check raises
-    `InvalidArgument`, unless this object has written its flag within `stale_after`.
+    With asyncio, this first check blocks the event loop. `async with store` avoids that for the
+    flags that were created before, and `await flags.wait_for(0)` does for others.
 
     An object in an `async with` block has its own copy. The block begins when the copy is loaded,
     and raises an error if that fails. After the block, checks raise `Closed`.
@@ -133,8 +133,10 @@ class FeatureFlags:
             )
         self._own: LocalCopy | None = None
         self._has_ended = False
-        self._shared = store_identity(self._kv), shared_copy(self._records)
+        self._shared = store_identity(self._kv), shared_copy(self._records, self)
         prepare_at_opening(self._kv, self)
+        if is_exclusive(self._kv) and runs_in_this_loop(self._kv):
+            self._copy.start(self._records)  # A check could not load many flags by itself.
 
     @property
     def _copy(self) -> LocalCopy:
@@ -142,7 +144,7 @@ class FeatureFlags:
         if self._own is not None:
             return self._own
         if (identity := store_identity(self._kv)) != self._shared[0]:
-            self._shared = identity, shared_copy(self._records)
+            self._shared = identity, shared_copy(self._records, self)
         return self._shared[1]
 
     # Evaluation.
@@ -150,17 +152,18 @@ class FeatureFlags:
     def is_enabled(self, name: str, context: Asking = None, *, default: bool | None = None) -> bool:
         """Whether the flag is on for the context.
 
-        Return the `default` if the flag does not exist, if it is invalid, or if an outage keeps the
-        flags from being loaded. Without a default, raise `UnknownFlag`, `DecodeError`, or the error
-        of the outage. An invalid context and a missing permission always raise their errors.
+        Return the `default` if the flag does not exist, if it is invalid, if its rules cannot be
+        applied to the context, or if the flags could not be loaded. Without a default, raise
+        `UnknownFlag`, `DecodeError`, `InvalidArgument`, or the error of the loading. A context that
+        is invalid for all flags always raises `InvalidArgument`.
         """
         check_type("the name of a feature flag", name, Hashable, "str")
-        local = self._started_copy()
+        read, local = rules.read_context(context), self._started_copy()
         try:
-            return _decide(_flag(local.state(name), name), context).enabled
+            return _decide(_flag(local.state(name), name), context, read).enabled
         except KvorumError as failure:
             error = failure.with_traceback(None)
-        if default is None or isinstance(error, MISTAKES):
+        if default is None or is_mistake(error):
             raise error
         return default
 
@@ -173,7 +176,7 @@ class FeatureFlags:
         Raises the same errors as `is_enabled` with a default.
         """
         explained = self.explain(name, context, default)
-        if isinstance(explained.error, MISTAKES):
+        if explained.error is not None and is_mistake(explained.error):
             raise explained.error
         return cast("T", explained.value)
 
@@ -182,8 +185,9 @@ class FeatureFlags:
         check_type("the name of a feature flag", name, Hashable, "str")
         local, copy = self._started_copy(), None
         try:
+            read = rules.read_context(context)
             copy = local.state(name)
-            decision = _decide(_flag(copy, name), context)
+            decision = _decide(_flag(copy, name), context, read)
             value = default if decision.variant is None else _own(decision.value)
             _check_value(self._records.prefix + name, value, default)
             error = None
@@ -211,16 +215,19 @@ class FeatureFlags:
         A flag without variants is True or False. A flag with variants has the value of its variant,
         or None if it is off. Like other checks, this uses the local copy, also in an outage.
 
-        A flag is left out where `is_enabled` would return its default: if it is invalid, or if an
-        outage keeps the flags from being loaded.
+        A flag is left out where `is_enabled` would return its default.
         """
-        flags = sorted(self._started_copy().all_flags().items())
-        return {name: _own(_decide(flag, context).value) for name, flag in flags}
+        read, values = rules.read_context(context), dict[str, Any]()
+        for name, flag in sorted(self._started_copy().all_flags().items()):
+            with suppress(rules.UnfitContext):
+                values[name] = _own(_decide(flag, context, read).value)
+        return values
 
     def _started_copy(self) -> LocalCopy:
         local = self._copy
         if local.is_shared:
             local.start(self._records)
+            local.block_for_attempt(self._records, BRIEF_WAIT_SECONDS)
         elif self._has_ended:
             raise Closed(
                 "the feature flags are not updated after their `with` block: create them without "
@@ -307,16 +314,18 @@ class FeatureFlags:
         return await self._put(flag, revision, Deadline.of(self._kv, timeout))
 
     async def turn_on(self, name: str, *, timeout: float | None = None) -> int:
-        """Turn a flag on for all users, and create it if necessary. Return the revision.
+        """Turn a flag on for the users whom its rules select. Return the revision.
 
-        This sets `enabled` and a `percentage` of 100. The other fields are kept.
+        This changes only `enabled`, so it resumes a rollout, and never widens it. A missing flag is
+        created for all users. Raises `InvalidArgument` if the rules select nobody.
         """
-        return await self._switch(name, timeout, enabled=True, percentage=100)
+        return await self._switch(name, timeout, enabled=True)
 
     async def turn_off(self, name: str, *, timeout: float | None = None) -> int:
-        """Turn a flag off for all users, and create it if necessary. Return the revision.
+        """Turn a flag off for all users. Return the revision.
 
-        This changes only `enabled`. `update` with `enabled=True` restores the previous rules.
+        This changes only `enabled`, so `turn_on` restores the previous rules. A missing flag is
+        created with a `percentage` of 100.
         """
         return await self._switch(name, timeout, enabled=False)
 
@@ -349,12 +358,8 @@ class FeatureFlags:
         )
 
         def change(old: Flag) -> Flag:
-            has_rule = old.percentage or old.users or old.where
-            if (
-                enabled
-                and not has_rule
-                and changed.keys().isdisjoint(("percentage", "users", "where"))
-            ):
+            keeps_rules = changed.keys().isdisjoint(("percentage", "users", "where"))
+            if enabled and keeps_rules and not _has_rule(old):
                 raise _off_for_all(name)
             return old.replace(**changed)
 
@@ -406,6 +411,8 @@ class FeatureFlags:
 
         If another client writes the flag in the meantime, `change` is called again with the newer
         flag. If `change` raises an exception, nothing is written. The cost is that of `update`.
+        The `users` of a flag are text. In `change`, `7 in old.users` and `old.users - {7}` also
+        accept the number.
 
         Raises `UnknownFlag` if the flag does not exist. With `create`, `change` then gets a flag
         that is off for all users and has the revision 0.
@@ -472,12 +479,14 @@ class FeatureFlags:
                 name, lambda old: replace(old, users=change(old.users)), timeout=deadline.left()
             )
 
-    async def _switch(self, name: str, timeout: float | None, **fields: Any) -> int:
+    async def _switch(self, name: str, timeout: float | None, *, enabled: bool) -> int:
         deadline = Deadline.of(self._kv, timeout)
         while True:
-            old = await self.get(name, timeout=deadline.left()) or Flag(name, salt=name)
+            old = await self.get(name, timeout=deadline.left()) or Flag(name, 100, salt=name)
+            if enabled and not _has_rule(old):
+                raise _off_for_all(name)
             with suppress(Conflict):  # another client has written the flag
-                return await self._put(replace(old, **fields), old.revision, deadline)
+                return await self._put(replace(old, enabled=enabled), old.revision, deadline)
             await deadline.back_off()
 
     async def _put(self, flag: Flag, revision: int | None, deadline: Deadline) -> int:
@@ -512,8 +521,8 @@ class FeatureFlags:
     async def __aenter__(self) -> Self:
         if not self._copy.is_shared:
             raise InvalidArgument("these FeatureFlags were already opened: create new ones")
-        own = LocalCopy(self._records, is_shared=False)
-        await own.open()
+        own = LocalCopy(is_shared=False)
+        await own.open(self._records)
         self._own = own
         return self
 
@@ -537,10 +546,17 @@ class FeatureFlags:
         await self._copy.wait_for_attempt(seconds)
 
 
-def _decide(flag: Flag, given: Asking) -> Decision:
-    context = rules.read_context(given)
-    rules.check_user_id(flag, given, context)
-    return rules.decide(flag, context)
+def _decide(flag: Flag, given: Asking, context: Context) -> Decision:
+    try:
+        rules.check_user_id(flag, given, context)
+        return rules.decide(flag, context)
+    except rules.UnfitContext as error:
+        warn_once(log, "checks of the flag %r use their defaults: %s", flag.name, error.message)
+        raise
+
+
+def _has_rule(flag: Flag) -> bool:
+    return bool(flag.percentage or flag.users or flag.where)
 
 
 def _flag(copy: FlagSet, name: str) -> Flag:
@@ -549,7 +565,7 @@ def _flag(copy: FlagSet, name: str) -> Flag:
         raise _unknown(name)
     if isinstance(flag, DecodeError):
         # The stored error would collect the frames of all callers in its traceback.
-        raise copy_of(flag) from flag.__cause__
+        raise copy_of(flag)
     return flag
 
 
@@ -561,7 +577,7 @@ def _given(**fields: Any) -> dict[str, Any]:
 def _off_for_all(name: str) -> InvalidArgument:
     return InvalidArgument(
         f"the feature flag {name!r} would be off for all users, because it has no percentage, "
-        f"users or where: call turn_on({name!r}), or pass percentage=0 if this is intended"
+        "users or where: pass percentage=100 to `set` or `update`, or 0 if this is intended"
     )
 
 

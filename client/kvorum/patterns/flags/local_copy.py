@@ -7,22 +7,26 @@ Rules of this file:
 - If the store is unavailable, the last state is kept.
 - One task at a time updates a copy. Any thread may start this task, and read the copy.
 - Objects outside a `with` block share a copy, so creating one for each request costs nothing. Its
-  task ends with the store or the namespace. A later check starts another one if it can.
+  task ends with the store or the namespace, or soon after the last of these objects is freed. A
+  later check starts another one if it can.
+- Only the task refers to the store. The last state is kept as long as the store, for an outage.
 - A write does not load the copy, because programs that only write need no watch. Until the copy is
   loaded, checks see the recent writes of this process instead.
-- Checks use their defaults in place of the copy only if the store is unavailable or slow. If
-  nothing has waited for the copy, the store may be healthy, so a check raises an error.
+- Checks wait briefly for each task to load the flags, also in an event loop. They therefore use
+  their defaults or an old state only if the store is slow, unavailable, or refuses.
 - A check that uses no copy, or one that cannot be updated, causes one warning.
 """
 
 import asyncio
 import logging
 import math
+import time
 from collections.abc import Callable, Hashable, Iterable
 from contextlib import nullcontext, suppress
 from copy import copy as copy_of
-from typing import Final
-from weakref import WeakValueDictionary
+from functools import partial
+from typing import Final, cast
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from kvorum.errors import (
     Closed,
@@ -31,15 +35,14 @@ from kvorum.errors import (
     DecodeError,
     InvalidArgument,
     KvorumError,
-    PermissionDenied,
-    Unauthenticated,
+    NamespaceNotFound,
     Unavailable,
 )
 from kvorum.patterns.flags.records import FlagSet, Records
-from kvorum.patterns.flags.rules import Flag
+from kvorum.patterns.flags.rules import Flag, UnfitContext
 from kvorum.patterns.shared.supervision import supervised
 from kvorum.toolkit import Mutex, ProcessStamp, start_in_background, store_identity
-from kvorum.toolkit._inner import monotonic
+from kvorum.toolkit._inner import monotonic, read_without_loop, runs_in_this_loop
 from kvorum.watching import Changes, Watch
 
 log = logging.getLogger(__package__)
@@ -47,22 +50,37 @@ log = logging.getLogger(__package__)
 BRIEF_WAIT_SECONDS: Final = 2.0
 """From the beginning of the loading, how long it takes until checks may use their defaults."""
 
-MISTAKES: Final = (InvalidArgument, PermissionDenied, Unauthenticated)
-"""Errors of the program or its settings. A default would hide them in all requests."""
-
 _PAUSE_SECONDS: Final = 0.5
 """The time between two attempts to load the flags."""
 
-_shared: Final = WeakValueDictionary[Hashable, "LocalCopy"]()
-"""A copy exists while its task runs, or while an object uses it."""
+_UNUSED_SECONDS: Final = 5.0
+"""A task ends after this time without an object, at the latest after twice this time. Programs
+that create an object for each request would otherwise load the flags for each one."""
+
+_POLL_SECONDS: Final = 0.001
+_SHORT_PAGE_RECORDS: Final = 200
+"""An embedded store answers a page of this size without its event loop."""
+
+_shared: Final = WeakKeyDictionary[object, dict[Hashable, "LocalCopy"]]()
+"""The copies of each connection."""
 _mutex: Final = Mutex()
 
 
-def shared_copy(records: Records) -> LocalCopy:
-    """Return the copy for all objects with these records. This does not load it."""
-    key = store_identity(records.kv), records.prefix
+def shared_copy(records: Records, user: object) -> LocalCopy:
+    """Return the copy for all objects with these records, such as `user`. This does not load it."""
+    connection, *data = cast("tuple[Hashable, ...]", store_identity(records.kv))
+    key = *data, records.prefix
     with _mutex.held():
-        return _shared.setdefault(key, LocalCopy(records, is_shared=True))
+        copies = _shared.setdefault(connection, {})
+        copy = copies.get(key) or copies.setdefault(key, LocalCopy(is_shared=True))
+        copy.add_user(user)
+        return copy
+
+
+def is_mistake(error: object) -> bool:
+    """Whether only the program can have caused the error. A default would hide it for good."""
+    by_operators = NamespaceNotFound | UnfitContext
+    return isinstance(error, InvalidArgument) and not isinstance(error, by_operators)
 
 
 def log_invalid(flags: Iterable[Flag | DecodeError]) -> None:
@@ -78,9 +96,11 @@ def log_invalid(flags: Iterable[Flag | DecodeError]) -> None:
 class LocalCopy:
     """The flags in the memory of this process."""
 
-    def __init__(self, records: Records, *, is_shared: bool) -> None:
+    def __init__(self, *, is_shared: bool) -> None:
         self.is_shared: Final = is_shared
-        self._records = records
+        self._users = WeakValueDictionary[int, object]()
+        self._had_user = False
+        """Whether an object has used the copy since the task has last looked."""
         self._state: FlagSet | None = None
         self._written: dict[str, tuple[FlagSet, float]] = {}
         """The last write of each flag while there is no `_state`, and when it is outdated."""
@@ -91,8 +111,8 @@ class LocalCopy:
         """Whether the last task has loaded the flags. `_state` can be from an earlier one."""
         self._is_attempted = False
         """Whether the first attempt of the last task to load the flags has ended."""
-        self._was_awaited = False
-        """Whether a caller has stopped waiting for the last task."""
+        self._has_worked = False
+        """Whether the last task has begun a watch."""
         self._failure: KvorumError | None = None
         """Why the last attempt to load the flags has failed."""
         self._watch: Watch[bytes] | None = None
@@ -108,6 +128,10 @@ class LocalCopy:
     def staleness(self) -> float:
         return monotonic() - self._last_message_at
 
+    def add_user(self, user: object) -> None:
+        """Keep the task running as long as this object exists."""
+        self._users[id(user)], self._had_user = user, True
+
     def remember(self, name: str, flag: Flag | None, revision: int, seconds: float) -> None:
         """Note a write for the checks of the next `seconds`. None stands for a deleted flag."""
         earlier, _ = self._written.get(name, (None, 0.0))
@@ -122,7 +146,7 @@ class LocalCopy:
             written, outdated_at = self._written[name]
             if monotonic() < outdated_at:
                 return written
-        if state is None and isinstance(failure, MISTAKES):
+        if state is None and failure is not None and is_mistake(failure):
             raise copy_of(failure)
         if failure is not None:
             used = "their defaults" if state is None else "the last copy"
@@ -131,11 +155,6 @@ class LocalCopy:
             return state
         if failure is not None:
             raise copy_of(failure)
-        if not self._was_awaited and monotonic() < self._started_at + BRIEF_WAIT_SECONDS:
-            raise InvalidArgument(
-                "the feature flags are not loaded yet, and a check cannot wait: create them before "
-                "`async with store`, or first call `await flags.wait_for(0)`"
-            )
         self._warn("the feature flags are not loaded yet, and checks use their defaults")
         raise Unavailable(
             "the feature flags are not loaded yet, because the store has not answered"
@@ -147,10 +166,9 @@ class LocalCopy:
         for name in ("", *self._written) if self._state is None else ("",):
             try:
                 states.append(self.state(name))
-            except MISTAKES:
-                raise
-            except KvorumError:  # `state` logs the reason.
-                continue
+            except KvorumError as error:  # `state` logs the reason.
+                if is_mistake(error):
+                    raise
         flags = (item for state in states for item in state.flags.items())
         return {name: flag for name, flag in flags if isinstance(flag, Flag)}
 
@@ -180,11 +198,11 @@ class LocalCopy:
                 return
             if self.is_inherited():
                 self._waiters, self._warnings, self._failure = {}, set(), None
-            self._records, self._watch, self._updating = records, None, None
+            self._watch = self._updating = None
             self._started_at, self._is_loaded, self._is_attempted = monotonic(), False, False
-            self._running, self._was_awaited = ProcessStamp(), False
+            self._running, self._has_worked = ProcessStamp(), False
         try:
-            start_in_background(records.kv, self._keep_up_to_date)
+            start_in_background(records.kv, partial(self._update_while_used, records))
         except Closed as error:
             self._on_failure(error)
             self._running, self._started_at = None, -math.inf
@@ -192,13 +210,12 @@ class LocalCopy:
     def _needs_task(self, at_once: bool) -> bool:
         if (running := self._running) is not None:
             return running.is_inherited()
-        has_worked = self._watch is not None
-        is_due = at_once or has_worked or monotonic() >= self._started_at + _PAUSE_SECONDS
+        is_due = at_once or self._has_worked or monotonic() >= self._started_at + _PAUSE_SECONDS
         return self.is_shared and is_due
 
-    async def open(self) -> None:
+    async def open(self, records: Records) -> None:
         """Load the copy, and update it in the running event loop until `close`."""
-        updating = self._keep_up_to_date(await self._load())
+        updating = self._keep_up_to_date(records, await self._load(records))
         self._updating = asyncio.create_task(updating, name="kvorum flags")
         self._running = ProcessStamp()
 
@@ -212,6 +229,30 @@ class LocalCopy:
     def seconds_to_wait(self, limit: float) -> float:
         """The rest of the `limit` for the first attempt of the task. 0 if the attempt has ended."""
         return 0.0 if self._is_attempted else max(self._started_at + limit - monotonic(), 0.0)
+
+    def block_for_attempt(self, records: Records, limit: float) -> None:
+        """Like `wait_for_attempt` with `seconds_to_wait`, for a check, which cannot await."""
+        if not (seconds := self.seconds_to_wait(limit)):
+            return
+        if self._failure is not None and not isinstance(self._failure, Closed):
+            return  # Checks would otherwise block for each repetition of a refused attempt.
+        if not runs_in_this_loop(records.kv):
+            while self._running is not None and self.seconds_to_wait(limit):
+                time.sleep(_POLL_SECONDS)
+            return
+        sent_at = monotonic()
+        try:
+            state = read_without_loop(
+                records.kv,
+                lambda kv: records.through(kv).read(seconds, page_size=_SHORT_PAGE_RECORDS),
+                seconds,
+            )
+        except KvorumError as error:
+            self._on_failure(error)
+        else:
+            if state is not None:
+                self._failure = None
+                self._replace(state, sent_at)
 
     async def wait_for_attempt(self, seconds: float) -> None:
         await self._wait_until(lambda: self._is_attempted, seconds)
@@ -253,28 +294,27 @@ class LocalCopy:
                         changed.clear()
         finally:
             del waiters[changed]
-            self._was_awaited = True
         return condition()
 
-    async def _load(self) -> Watch[bytes]:
+    async def _load(self, records: Records) -> Watch[bytes]:
         """Load a new copy. Return the watch that continues from its revision."""
         while True:
             sent_at = monotonic()
             try:
-                state = await self._records.read(None)
+                state = await records.read(None)
                 log_invalid(state.flags.values())
                 self._replace(state, sent_at)  # Checks must not wait for the node of the watch.
-                self._watch = watch = await self._begin(state.revision)
+                self._watch = watch = await self._begin(records, state.revision)
             except Compacted:  # the revision has left the history before all pages were read
                 await asyncio.sleep(_PAUSE_SECONDS)
             else:
                 if self._failure is not None:
                     self._warnings.clear()  # The next failure is logged too.
-                self._failure = None
+                self._failure, self._has_worked = None, True
                 return watch
 
-    async def _begin(self, since: int) -> Watch[bytes]:
-        watch = self._records.kv.watch(self._records.prefix, since=since, type="bytes")
+    async def _begin(self, records: Records, since: int) -> Watch[bytes]:
+        watch = records.kv.watch(records.prefix, since=since, type="bytes")
         try:
             await watch.begin()
         except BaseException:  # also if the task is cancelled
@@ -282,21 +322,40 @@ class LocalCopy:
             raise
         return watch
 
-    async def _keep_up_to_date(self, watch: Watch[bytes] | None = None) -> None:
+    async def _update_while_used(self, records: Records) -> None:
+        def look() -> None:
+            nonlocal timer
+            if self._had_user or self._users:
+                self._had_user = bool(self._users)
+                timer = loop.call_later(_UNUSED_SECONDS, look)
+            else:
+                self._failure = None  # It says nothing about the store at the next check.
+                end.reschedule(loop.time())
+
+        loop = asyncio.get_running_loop()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None) as end:
+                timer = loop.call_later(_UNUSED_SECONDS, look)
+                try:
+                    await self._keep_up_to_date(records)
+                finally:
+                    timer.cancel()
+
+    async def _keep_up_to_date(self, records: Records, watch: Watch[bytes] | None = None) -> None:
         self._updating = asyncio.current_task()
         try:
-            watch = watch or await self._reload()
+            watch = watch or await self._reload(records)
             while True:
                 try:
                     async with watch:
                         async for changes in watch.revisions(progress=True):
-                            self._replace(self._apply(changes), monotonic())
+                            self._replace(self._apply(records, changes), monotonic())
                 except Closed:
                     raise
                 except KvorumError:
                     # The watch cannot continue from this copy: its revision has left the history,
                     # or the store was restored from an older backup.
-                    watch = await self._reload()
+                    watch = await self._reload(records)
         except KvorumError as error:
             self._on_failure(error)
         finally:
@@ -304,15 +363,16 @@ class LocalCopy:
 
     async def _stop(self) -> None:
         """Close the watch, and notify all waiting callers. Can be called repeatedly."""
-        watch, self._running = self._watch, None
+        watch, self._watch, self._updating = self._watch, None, None
+        self._running = None  # From here on, another thread may start the next task.
         self._notify()
         if watch is not None:
             await watch.close()
 
-    async def _reload(self) -> Watch[bytes]:
+    async def _reload(self, records: Records) -> Watch[bytes]:
         while True:
             try:
-                return await self._load()
+                return await self._load(records)
             except KvorumError as error:
                 # Nobody would end the attempts of a shared copy whose namespace was dropped.
                 is_outage = isinstance(error, Unavailable | DeadlineExceeded)
@@ -321,18 +381,18 @@ class LocalCopy:
                 self._on_failure(error)
             await asyncio.sleep(_PAUSE_SECONDS)
 
-    def _apply(self, changes: Changes[bytes]) -> FlagSet:
+    def _apply(self, records: Records, changes: Changes[bytes]) -> FlagSet:
         known = self._state
         assert known is not None  # noqa: S101 - the watch begins after the loading
         if not changes.changes:
             return FlagSet(known.flags, max(known.revision, changes.revision))
         flags = dict(known.flags)
         for change in changes:
-            name = self._records.name(change.key)
+            name = records.name(change.key)
             if change.entry is None:
                 flags.pop(name, None)
             else:
-                flags[name] = self._records.decode_any(change.entry)
+                flags[name] = records.decode_any(change.entry)
                 log_invalid([flags[name]])
         return FlagSet(flags, changes.revision)
 

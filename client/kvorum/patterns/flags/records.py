@@ -4,6 +4,7 @@ Rule of this file: an invalid record affects only its own flag.
 """
 
 from collections.abc import Mapping
+from copy import copy as copy_of
 from typing import Final, NamedTuple
 
 from kvorum import keys, limits
@@ -13,6 +14,7 @@ from kvorum.kv import KV
 from kvorum.patterns.flags import rules
 from kvorum.patterns.flags.rules import Flag
 from kvorum.patterns.pagination import Paginator
+from kvorum.toolkit import check_one_partition
 
 
 class FlagSet(NamedTuple):
@@ -42,10 +44,15 @@ class Records:
         try:
             return self.decode(entry)
         except DecodeError as error:
-            return error
+            return copy_of(error)  # Its traceback would keep the store alive.
 
-    async def read(self, timeout: float | None) -> FlagSet:
-        size = limits.DEFAULT_PAGE_RECORDS
+    def through(self, kv: KV) -> Records:
+        """Return the same records in another store for the same data."""
+        name = self.prefix.removesuffix(":")
+        return Records(check_one_partition(kv, name, "the set of flags"), name)
+
+    async def read(self, timeout: float | None, *, page_size: int | None = None) -> FlagSet:
+        size = page_size or limits.DEFAULT_PAGE_RECORDS
         records = Paginator(self.kv, self.prefix, max_page_size=size, snapshot=True, type="bytes")
         flags: dict[str, Flag | DecodeError] = {}
         revision = 0

@@ -4,8 +4,9 @@ The first rule that applies decides:
 
 1. A flag that is not `enabled` is off for all users.
 2. The flag is on for the `users` of its list, and for a context whose attributes match `where`.
-   A list matches if one of its elements does. A UUID is compared as text, an enum by its value.
-   Unless the context has an attribute `user_id`, this name in `where` means the id of the user.
+   A list matches if one of its elements does. Integers and UUIDs are compared as text, and an enum
+   by its value. Unless the context has such an attribute, `user_id` and `userId` in `where` mean
+   the id of the user.
 3. The flag is on for a percentage of the users: for none at 0, for all at 100, and otherwise for
    those whose bucket is below the percentage. A higher percentage therefore keeps the flag on for
    all previous users. Between 0 and 100, the flag is off for an unknown user.
@@ -39,7 +40,10 @@ BUCKETS: Final = 1_000_000
 MAX_WEIGHT: Final = 1_000_000_000
 """The maximum for one variant. It keeps the sum of all weights finite."""
 _WHOLE: Final = 2.0**64
+USER_ID_NAMES: Final = ("user_id", "userId")
+"""Both spellings name the user, so that one rule or context serves Python and TypeScript."""
 _NAMES_OF_IDS: Final = frozenset({"userid", "user", "uid", "id", "targetingkey"})
+_MAX_EXACT_FLOAT: Final = 2**53 - 1
 
 UserId = str | int | UUID
 """The id of a user. It is compared as text: 42 and "42" are the same user."""
@@ -48,6 +52,13 @@ Scalar = str | int | float | bool | None
 """A value that an attribute is compared with."""
 
 _Comparable = tuple[bool, Scalar]
+
+
+class UnfitContext(InvalidArgument):
+    """A context is valid, but the present rules of a flag cannot be applied to it.
+
+    An operator can cause this by a change of the rules, so a check then returns its default.
+    """
 
 
 class Reason(StrEnum):
@@ -122,14 +133,8 @@ class _AttributeRule:
         return bool(self.where) and all(
             _has_one_of(name, attributes[name], values)
             if name in attributes
-            else name == "user_id" and user in self._user_ids
+            else name in USER_ID_NAMES and bool(user) and (False, user) in values
             for name, values in self._sets.items()
-        )
-
-    @cached_property
-    def _user_ids(self) -> frozenset[str]:
-        return frozenset(
-            text for text in map(_as_text, self.where["user_id"]) if isinstance(text, str)
         )
 
     @cached_property
@@ -296,8 +301,8 @@ def _check_fields(record: object) -> dict[str, Any]:
 def read_context(given: object) -> Context:
     """Return a `Context` whose `user_id` is text. Raise `InvalidArgument` for anything else.
 
-    Accepts a `Context`, a mapping of attributes that can include a `user_id`, or None for an
-    unknown user.
+    Accepts a `Context`, a mapping of attributes that can include a `user_id` or `userId`, or None
+    for an unknown user. Whether a context is valid does not depend on any flag.
     """
     match given:
         case Context():
@@ -306,12 +311,12 @@ def read_context(given: object) -> Context:
             context = Context()
         case Mapping():
             attributes = dict(given)
-            context = Context(attributes.pop("user_id", None), attributes)
+            context = Context(_pop_user(attributes), attributes)
         case _:
             raise InvalidArgument(
                 f"the context of a flag must be a Context or a mapping, not {type(given).__name__}"
             )
-    user = _as_text(context.user_id)
+    user = _as_user(context.user_id)
     if user is not None and not isinstance(user, str):
         raise InvalidArgument(
             f"the user_id of a context must be text, an int or a UUID, not {type(user).__name__}"
@@ -351,24 +356,41 @@ def decide(flag: Flag, context: Context) -> Decision:
 
 
 def check_user_id(flag: Flag, given: object, context: Context) -> None:
-    """Raise `InvalidArgument` if the flag needs a `user_id`, and the context has `userId` instead.
+    """Raise `UnfitContext` if the flag needs a `user_id`, and the context has `uid` or the like.
 
     Other contexts without a user are no mistake, because a visitor may be anonymous.
     """
     if context.user_id is not None or not flag.enabled:
         return
-    selects_users = flag.users or ("user_id" in flag.where and "user_id" not in context.attributes)
+    selects_users = flag.users or any(
+        name in flag.where and name not in context.attributes for name in USER_ID_NAMES
+    )
     if not (selects_users or 0 < flag.percentage < 100 or len(flag.variants) > 1):
         return
-    if isinstance(given, Mapping) and "user_id" in given:
+    if isinstance(given, Mapping) and any(name in given for name in USER_ID_NAMES):
         return
     for name, value in context.attributes.items():
         is_id = str(name).lower().replace("_", "") in _NAMES_OF_IDS
         if is_id and value is not None and name not in flag.where:
-            raise InvalidArgument(
+            raise UnfitContext(
                 f"the flag {flag.name!r} selects users by their user_id, but its context has only "
                 f'the attribute {name!r}: pass the id as user_id, or "" for an unknown user'
             )
+
+
+def _pop_user(attributes: dict[str, Any]) -> Any:
+    """Remove the id of the user from the attributes, and return it."""
+    user, other = attributes.pop("user_id", None), attributes.pop("userId", None)
+    if other is None:
+        return user
+    if user is not None and (_as_user(user) or "") != (_as_user(other) or ""):
+        raise InvalidArgument("the context has a user_id and another userId: pass only one of them")
+    return other
+
+
+def _as_user(given: object) -> Any:
+    """False is an unknown user, as in `is_logged_in and user.id`."""
+    return "" if given is False else _as_text(given)
 
 
 def _as_text(user: object) -> Any:
@@ -412,7 +434,7 @@ def _has_one_of(name: str, attribute: object, values: frozenset[_Comparable]) ->
     # Other iterables could be used up by the first check, or query a database.
     is_plain = isinstance(attribute, Scalar | Enum | bytes | Mapping)
     if not is_plain and isinstance(attribute, Iterable):
-        raise InvalidArgument(
+        raise UnfitContext(
             f"the attribute {name!r} of the context is a {type(attribute).__name__}, which no rule "
             "can match: convert it to a list or to text"
         )
@@ -430,8 +452,14 @@ def _is_among(given: object, values: frozenset[_Comparable]) -> bool:
 
 
 def _comparable(value: Scalar) -> _Comparable:
-    """Return a form of the value in which True differs from 1, although Python equates them."""
-    return isinstance(value, bool), value
+    """Return a form of the value in which 42 equals "42", and True differs from 1.
+
+    TypeScript cannot tell 42.0 from 42, so both are the same here too.
+    """
+    if isinstance(value, bool):
+        return True, value
+    is_whole = isinstance(value, float) and value.is_integer() and abs(value) <= _MAX_EXACT_FLOAT
+    return False, str(int(value or 0)) if is_whole or isinstance(value, int) else value
 
 
 def _check_number(name: str, what: str, given: object, maximum: int) -> None:

@@ -15,7 +15,7 @@ from difflib import get_close_matches
 from typing import Any, Final, TypeVar
 
 from kvorum.errors import InvalidArgument
-from kvorum.patterns.flags.rules import BUCKETS, Context, Flag
+from kvorum.patterns.flags.rules import BUCKETS, USER_ID_NAMES, Context, Flag
 
 T = TypeVar("T")
 
@@ -120,8 +120,7 @@ def parse_pairs(pairs: Iterable[str], what: str, parse: Callable[[str], T]) -> d
 def parse_context(user: str, attributes: Iterable[str]) -> Context:
     """Read a user id, which is empty for an unknown user, and attributes such as `country=NL`."""
     pairs = parse_pairs(attributes, "the attribute", str)
-    named = pairs.pop("user_id", "")
-    users = parse_users(user) | parse_users(named)
+    users = parse_users(user).union(*(parse_users(pairs.pop(name, "")) for name in USER_ID_NAMES))
     if len(users) > 1:
         raise InvalidArgument(f"give one user, not several: {show_users(users)}")
     return Context(min(users, default=None), {name: parse_value(pairs[name]) for name in pairs})
@@ -188,7 +187,7 @@ def _by_list(flag: Flag, context: Context) -> tuple[bool, str]:
 
 def _by_attributes(flag: Flag, context: Context) -> tuple[bool, str]:
     for name, values in flag.where.items():
-        attributes = {"user_id": context.user_id} if context.user_id else {}
+        attributes = dict.fromkeys(USER_ID_NAMES, context.user_id) if context.user_id else {}
         if name not in (attributes := {**attributes, **context.attributes}):
             return False, f"The attribute {name} is not given, but must be {_one_of(values)}."
         if not Flag(flag.name, where={name: values}, salt=flag.salt).evaluate(context).enabled:

@@ -218,7 +218,7 @@ class Collection(Generic[T]):
         one. The function runs again if another client has written the record in the meantime. TTL
         and metadata stay, and so do stored fields that the model of this program does not know,
         except in a nested object that has changed. A dot leads to a nested field if the record has
-        this field or an index reads it, unless the records have this name as a flat key.
+        its parent or an index reads it, unless the record has this name as a flat key.
         A model validates the values of a mapping, so they can be the JSON of a request.
 
         With a `default`, an absent record is created by applying the change to a copy of it. If

@@ -31,10 +31,11 @@ class FeatureFlags:
         flags.set("checkout", percentage=10, users=["alice"])
         if flags.is_enabled("checkout", {"user_id": "bob"}, default=False): ...
 
-    Each process has a local copy, which is updated until the store is closed. All objects with the
-    same store and name share it. With `open_sync`, the first check loads it, and waits up to two
-    seconds. `is_enabled` without a default waits during the timeout of the store. If the store does
-    not answer in this time, checks return their defaults until the copy is loaded.
+    Each process has a local copy, which all objects with the same store and name share. It is
+    updated until the store is closed, or until no such object has existed for 5 to 10 seconds. The
+    first check loads it, and waits up to two seconds. If the store does not answer in this time,
+    checks return their defaults until the copy is loaded. With `open_sync`, `is_enabled` without a
+    default waits during the timeout of the store.
 
     An object in a `with` block has its own copy. The block begins when the copy is loaded,
     and raises an error if that fails. After the block, checks raise `Closed`.
@@ -62,9 +63,10 @@ class FeatureFlags:
     def is_enabled(self, name: str, context: Asking = None, *, default: bool | None = None) -> bool:
         """Whether the flag is on for the context.
 
-        Return the `default` if the flag does not exist, if it is invalid, or if an outage keeps the
-        flags from being loaded. Without a default, raise `UnknownFlag`, `DecodeError`, or the error
-        of the outage. An invalid context and a missing permission always raise their errors.
+        Return the `default` if the flag does not exist, if it is invalid, if its rules cannot be
+        applied to the context, or if the flags could not be loaded. Without a default, raise
+        `UnknownFlag`, `DecodeError`, `InvalidArgument`, or the error of the loading. A context that
+        is invalid for all flags always raises `InvalidArgument`.
         """
         threads.load(self._kv, self._inner, briefly=default is not None)
         return self._inner.is_enabled(name, context, default=default)
@@ -91,8 +93,7 @@ class FeatureFlags:
         A flag without variants is True or False. A flag with variants has the value of its variant,
         or None if it is off. Like other checks, this uses the local copy, also in an outage.
 
-        A flag is left out where `is_enabled` would return its default: if it is invalid, or if an
-        outage keeps the flags from being loaded.
+        A flag is left out where `is_enabled` would return its default.
         """
         threads.load(self._kv, self._inner)
         return self._inner.evaluate_all(context)
@@ -168,16 +169,18 @@ class FeatureFlags:
         )
 
     def turn_on(self, name: str, *, timeout: float | None = None) -> int:
-        """Turn a flag on for all users, and create it if necessary. Return the revision.
+        """Turn a flag on for the users whom its rules select. Return the revision.
 
-        This sets `enabled` and a `percentage` of 100. The other fields are kept.
+        This changes only `enabled`, so it resumes a rollout, and never widens it. A missing flag is
+        created for all users. Raises `InvalidArgument` if the rules select nobody.
         """
         return self._kv.run(lambda _: self._inner.turn_on(name, timeout=timeout), start_here=True)
 
     def turn_off(self, name: str, *, timeout: float | None = None) -> int:
-        """Turn a flag off for all users, and create it if necessary. Return the revision.
+        """Turn a flag off for all users. Return the revision.
 
-        This changes only `enabled`. `update` with `enabled=True` restores the previous rules.
+        This changes only `enabled`, so `turn_on` restores the previous rules. A missing flag is
+        created with a `percentage` of 100.
         """
         return self._kv.run(lambda _: self._inner.turn_off(name, timeout=timeout), start_here=True)
 
@@ -255,6 +258,8 @@ class FeatureFlags:
 
         If another client writes the flag in the meantime, `change` is called again with the newer
         flag. If `change` raises an exception, nothing is written. The cost is that of `update`.
+        The `users` of a flag are text. In `change`, `7 in old.users` and `old.users - {7}` also
+        accept the number.
 
         Raises `UnknownFlag` if the flag does not exist. With `create`, `change` then gets a flag
         that is off for all users and has the revision 0.

@@ -25,8 +25,8 @@ class Paginator(Generic[T]):
 
     With `index`, records are in the order of their index values. `prefix` or `value` then select
     index values. The index `city` of the collection `user` has the name "user:city". A page raises
-    `IndexIncomplete` if this index is not complete. An index that the catalog lacks raises it too,
-    if the page has records of the collection.
+    `InvalidArgument` for "city" alone, and `IndexIncomplete` if the index is not complete. An index
+    that the catalog lacks raises it too, if it has records of the collection.
 
     Guarantee: an entry that exists all the time is in exactly one page, even if other entries are
     written or deleted in the meantime. By index, its index value must stay the same too.

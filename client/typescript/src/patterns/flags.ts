@@ -1,7 +1,8 @@
 // Feature flags. The cluster stores their rules, and each program evaluates them itself.
+import { createHash } from "node:crypto";
 import { type CallOptions, checkClient, withoutIndex, wrongType } from "../arguments.js";
 import type { Kvorum } from "../client.js";
-import { checkName, fromJson, sha256, toJson, utf8 } from "../encoding.js";
+import { checkName, fromJson, toJson, utf8 } from "../encoding.js";
 import { typeOf } from "../json.js";
 
 type Scalar = string | number | boolean | null;
@@ -28,8 +29,13 @@ const FIELDS =
   "description: String, enabled: Boolean, percentage: Number, salt: String, users: Array, " +
   "variants: Object, weights: Object, where: Object";
 
+/** Both spellings name the user, so that one rule or context serves Python and TypeScript. */
+const USER_ID_NAMES = ["user_id", "userId"];
 /** A context with one of these attributes, but without a user, has probably misnamed the ID. */
-const NAMES_OF_IDS = /^(user_?id|user|uid|_?id|targeting_?key)$/i;
+const NAMES_OF_IDS = /^(userid|user|uid|id|targetingkey)$/i;
+
+/** The context is valid, but the present rules of a flag cannot be applied to it. */
+export class UnfitContext extends TypeError {}
 
 /** The default set is "flag". */
 type InSet = [set?: string, options?: CallOptions];
@@ -75,13 +81,19 @@ export function flagOf(name: string, rules: Partial<Flag>): Flag {
   const flag = decode(name, toJson({ ...defaults, ...given }));
   const isMeantOn = given.enabled ?? Object.keys(flag.variants).length > 0;
   if (isMeantOn && !["percentage", "users", "where"].some((rule) => rule in given)) {
-    throw new RangeError(
-      `the feature flag "${name}" would be off for all users, because it has no percentage, users ` +
-        "or where: pass { percentage: 100 }, or { percentage: 0 } if this is intended",
-    );
+    throw offForAll(name);
   }
   return flag;
 }
+
+export const hasRule = ({ percentage, users, where }: Flag) =>
+  percentage > 0 || users.length > 0 || Object.keys(where).length > 0;
+
+export const offForAll = (name: string) =>
+  new RangeError(
+    `the feature flag "${name}" would be off for all users, because it has no percentage, users ` +
+      "or where: set { percentage: 100 }, or { percentage: 0 } if this is intended",
+  );
 
 /** Returns whether the flag existed. */
 export async function deleteFlag(kv: Kvorum, name: string, ...given: InSet): Promise<boolean> {
@@ -97,7 +109,7 @@ function locate(kv: Kvorum, name: string, given: InSet) {
 }
 
 export function decode(name: string, data: Buffer): Flag {
-  const flag = fromJson<Flag>(data);
+  const flag = fromJson<Flag>(withIdsAsText(data));
   flag.salt ??= name;
   // An unknown field could be a rule of a newer version.
   const fields = Object.entries(flag).map(([field, value]) => `${field}: ${typeOf(value)}`);
@@ -105,6 +117,18 @@ export function decode(name: string, data: Buffer): Flag {
   flag.users = flag.users.map((user) => (Number.isInteger(user) ? String(user) : user));
   checkRules(flag);
   return flag;
+}
+
+/** Python can store IDs beyond 2^53 in `users` and `where`. As text, they match the same users. */
+function withIdsAsText(data: Buffer): Buffer {
+  const text = data.toString();
+  if (!/\d{16}/.test(text)) return data;
+  const record = JSON.parse(text, (_, value, { source = "" }: { source?: string } = {}) =>
+    /^-?\d+$/.test(source) && !Number.isSafeInteger(value) ? BigInt(source) : value,
+  );
+  for (const values of [record?.users, ...Object.values(record?.where ?? {})].filter(Array.isArray))
+    for (const [at, one] of values.entries()) if (typeof one === "bigint") values[at] = `${one}`;
+  return toJson(record);
 }
 
 /** Refuses what Python refuses, so that a wrong flag is not on in only one language. */
@@ -128,21 +152,34 @@ function checkRules({ percentage, salt, users, where, variants, weights }: Flag)
   if (!shares.some(Boolean)) throw new TypeError("at least one weight must be above 0");
 }
 
-/** Like `evaluate`. The context can also name the user as in Python, with `user_id`. */
-export function decide(flag: Flag, context?: Context) {
+/** Returns the ID of the user as text. Whether a context is valid does not depend on any flag. */
+export function userOf(context?: Context): string {
+  if (context == null) return "";
+  if (typeOf(context) !== "Object") throw wrongType("a context such as { userId }", context);
+  const { userId, user_id } = context;
+  const user = textOf(userId ?? user_id);
+  if (user_id != null && textOf(user_id) !== user) {
+    throw new TypeError("the context has a userId and another user_id: pass only one of them");
+  }
+  return user;
+}
+
+/** Like `evaluate`, for a context and the result of `userOf`. */
+export function decide(flag: Flag, user: string, context?: Context) {
   const given = context ?? {};
-  const hasUser = "userId" in given || "user_id" in given;
+  const hasUser = USER_ID_NAMES.some((name) => name in given);
   const isSplit = flag.percentage % 100 !== 0 || Object.keys(flag.variants).length > 1;
-  if (!hasUser && flag.enabled && (isSplit || flag.users.length || flag.where.user_id)) {
-    const isId = (name: string) => NAMES_OF_IDS.test(name) && given[name] != null;
+  const selectsUsers = flag.users.length || USER_ID_NAMES.some((name) => flag.where[name]);
+  if (!hasUser && flag.enabled && (isSplit || selectsUsers)) {
+    const isId = (name: string) =>
+      NAMES_OF_IDS.test(name.replaceAll("_", "")) && given[name] != null;
     const other = Object.keys(given).find((name) => isId(name) && !flag.where[name]);
     if (other)
-      throw new TypeError(`the context has "${other}", but the flag needs the ID as userId`);
+      throw new UnfitContext(`the context has "${other}", but the flag needs the ID as userId`);
   }
   // A copy with `...` would lack the getters of a class, such as the fields of a database's model.
-  const names = Object.keys(flag.where).filter((name) => name !== "user_id");
-  const attributes = Object.fromEntries(names.map((name) => [name, given[name]]));
-  return evaluate(flag, (given.userId ?? given.user_id) as UserId, attributes);
+  const names = Object.keys(flag.where).filter((name) => !USER_ID_NAMES.includes(name));
+  return evaluate(flag, user, Object.fromEntries(names.map((name) => [name, given[name]])));
 }
 
 /** Decides for a user. The result is an object, and thus always truthy: test its `enabled`. */
@@ -151,10 +188,10 @@ export function evaluate(flag: Flag, userId?: UserId, attributes: Context = {}) 
   if (typeOf(attributes ?? {}) !== "Object") throw wrongType("an object of attributes", attributes);
   const user = textOf(userId);
   const matches = ([name, values]: [string, Scalar[]]) =>
-    name === "user_id" && attributes?.user_id === undefined
-      ? !!user && values.some((id) => (Number.isInteger(id) ? `${id}` : id) === user)
-      : hasOneOf(attributes?.[name], values);
-  const hash = user ? sha256(`${flag.salt}\0${user}`) : undefined;
+    USER_ID_NAMES.includes(name) && attributes?.[name] === undefined
+      ? !!user && hasOneOf(name, user, values)
+      : hasOneOf(name, attributes?.[name], values);
+  const hash = user ? hashOf(`${flag.salt}\0${user}`) : undefined;
   const bucket = hash && Number(hash.readBigUInt64BE(0) % 1_000_000n);
   const rules = Object.entries(flag.where);
   const enabled =
@@ -176,10 +213,33 @@ function textOf(user: unknown): string {
   throw wrongType("text or an integer as the ID of the user", user);
 }
 
-function hasOneOf(attribute: Context[string], values: Scalar[]): boolean {
+/** An ID from a request can have a lone surrogate, which Python encodes like other characters. */
+function hashOf(text: string): Buffer {
+  const hash = createHash("sha256");
+  if (text.isWellFormed()) return hash.update(text).digest();
+  for (const one of text) {
+    const code = one.charCodeAt(0);
+    const bytes = Buffer.of(0xed, 0x80 | ((code >> 6) & 0x3f), 0x80 | (code & 0x3f));
+    hash.update(one.isWellFormed() ? one : bytes);
+  }
+  return hash.digest();
+}
+
+/** An integer is compared as text, so 42 matches "42". */
+function isAmong(given: unknown, values: unknown[]): boolean {
+  const one = typeof given === "bigint" || Number.isSafeInteger(given) ? `${given}` : given;
+  if (values.includes(one)) return true;
+  const number = typeof one === "string" ? Number(one) : NaN;
+  return Number.isSafeInteger(number) && `${number}` === one && values.includes(number);
+}
+
+function hasOneOf(name: string, attribute: unknown, values: Scalar[]): boolean {
   const isList = Array.isArray(attribute) || attribute instanceof Set;
-  const elements = isList ? [...attribute] : [attribute];
-  return elements.some((one) => values.includes(typeof one === "bigint" ? Number(one) : one));
+  const isPlain = typeof attribute !== "object" || attribute instanceof Map;
+  // Other iterables could be used up by the first check.
+  if (!isList && !isPlain && !ArrayBuffer.isView(attribute) && Symbol.iterator in (attribute ?? {}))
+    throw new UnfitContext(`no rule can match the attribute "${name}": convert it to an array`);
+  return (isList ? [...attribute] : [attribute]).some((one) => isAmong(one, values));
 }
 
 function variantAt({ variants, weights }: Flag, point: number): string | undefined {
