@@ -232,8 +232,8 @@ def open(
     `KVORUM_TOKEN_FILE` apply.
 
     Raises:
-        InvalidTarget: the target is not valid, or is a name such as "data" that could be a host
-            or a new directory. Write "kvorum://data" or "./data".
+        InvalidTarget: the target is not valid, or is a text such as "data/shop" that could be a
+            host or a new directory. Write "kvorum://data/shop" or "./data/shop".
         DataDirectoryInUse: this or another process needs the directory for itself.
         StorageError: the directory cannot be opened.
         Closed: gRPC cannot be used, because this process was forked.

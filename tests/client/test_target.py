@@ -20,7 +20,9 @@ from kvorum._calls.target import Cluster, Directory, Memory, parse_target
         ("./data\r\n", Directory(Path("data"))),
         ("kvorum://h1:1\r", Cluster(("h1:1",))),
         ("./data:old", Directory(Path("data:old"))),
-        ("backups/data:1", Directory(Path("backups/data:1"))),
+        ("../data:1", Directory(Path("../data:1"))),
+        (".", Directory(Path())),
+        ("C:\\data", Directory(Path("C:\\data"))),
         (Path("x"), Directory(Path("x"))),
         ("kvorum://h1", Cluster(("h1:7100",))),
         ("kvorum://h1:1,h2,h3:65535", Cluster(("h1:1", "h2:7100", "h3:65535"))),
@@ -103,6 +105,10 @@ def test_an_address_that_is_also_a_directory_is_ambiguous(
         ("h1:1,,h2", "empty entry.*a directory needs ./ before its name"),
         ("h1:99999", "the port '99999'"),
         ("localhost:7101/db", 'give "kvorum://localhost:7101/db" for a namespace'),
+        ("kv:7100/shop", 'give "kvorum://kv:7100/shop" for a namespace'),
+        ("h1,h2/shop", 'give "kvorum://h1,h2/shop" for a namespace'),
+        ("~no-such-user/shop", "names no home directory"),
+        (Path("kvorum://h1:7100"), "give the target of a cluster as a str"),
         ("::1:7101", "write an IPv6 address as"),
     ],
 )
@@ -111,7 +117,10 @@ def test_refuses_and_says_why(text: str, message: str) -> None:
         kvorum.open(text)
 
 
-@pytest.mark.parametrize("target", ["kvorum://me:hunter2@h1:7100", "me:hunter2@h1:7100"])
+@pytest.mark.parametrize(
+    "target",
+    ["kvorum://me:hunter2@h1:7100", "me:hunter2@h1:7100", "me:hunter2@h1", "'redis://:hunter2@h1'"],
+)
 def test_a_password_is_refused_without_repeating_it(target: str) -> None:
     with pytest.raises(InvalidTarget) as caught:
         parse_target(target)
@@ -129,14 +138,55 @@ def test_the_value_type_is_known() -> None:
         kvorum.open("memory:", type="xml")  # type: ignore[arg-type]  # what is tested
 
 
-@pytest.mark.parametrize("name", ["kvorum", "kvorum.shop.svc.cluster.invalid", "data:old"])
-def test_a_text_without_a_slash_is_a_directory_only_if_it_exists(
+@pytest.mark.parametrize(
+    "name", ["kvorum", "kvorum.shop.svc.cluster.invalid", "data:old", "kv/shop"]
+)
+def test_a_text_that_does_not_begin_like_a_path_is_a_directory_only_if_it_exists(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     with pytest.raises(InvalidTarget, match=f'"kvorum://{name}" for a cluster, or "./{name}"'):
         parse_target(name)
-    for target in f"./{name}", f"{name}/", Path(name):
+    for target in f"./{name}", Path(name):
         assert parse_target(target) == Directory(Path(name))
-    Path(name).mkdir()
+    Path(name).mkdir(parents=True)
     assert parse_target(name) == Directory(Path(name))
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        '"kvorum://h1:7100"',
+        "'kvorum://h1,h2/shop'",
+        '"h1:7100"',
+        '"./data"',
+        " kvorum://h1:7100",
+        " ./data",
+        "\ufeffkvorum://h1",
+        "KVORUM_TARGET=kvorum://h1",
+        "kv:7100/shop",
+    ],
+)
+def test_a_damaged_target_is_refused_even_if_it_has_once_created_a_directory(
+    text: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    for _ in range(2):
+        with pytest.raises(InvalidTarget, match="kvorum://"):
+            parse_target(text)
+        Path(text).mkdir(parents=True, exist_ok=True)
+    assert parse_target(f"./{text}") == Directory(Path(text))
+
+
+def test_a_tilde_is_the_home_directory_unless_a_store_has_taken_it_literally(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    targets = "~/shop", Path("~/shop")
+    assert {parse_target(one) for one in targets} == {Directory(tmp_path / "home/shop")}
+    Path("~/shop").mkdir(parents=True)
+    for target in targets:
+        with pytest.raises(InvalidTarget, match="has a folder '~'"):
+            parse_target(target)
+    assert parse_target("./~/shop") == Directory(tmp_path / "~/shop")

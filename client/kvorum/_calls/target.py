@@ -1,7 +1,7 @@
 """Parses the target of `open`.
 
     memory:                          Memory
-    ./data, Path("/var/lib/app")     Directory
+    ./data, /data, ~/data, a Path    Directory
     kvorum://h1:7100,h2,[::1]:7100   Cluster; the default port is 7100
     kvorum://h1,h2/shop              Cluster with a namespace, or a partition: /cache/3
     h1:7100,h2                       Cluster without the scheme
@@ -9,8 +9,9 @@
 Everything else raises `InvalidTarget`, and the message says what is wrong.
 
 Rule: an address must never be mistaken for the name of a directory. Otherwise a program for a
-cluster would write to an empty store on its own disk, without an error. A text without a slash is
-therefore a directory only if it exists.
+cluster would write to an empty store on its own disk, without an error. A text is therefore a
+directory only if it begins like a path, or if it names an existing one and has no sign of an
+address.
 """
 
 import os
@@ -26,12 +27,18 @@ DEFAULT_PORT = 7100
 _ADDRESSES = re.compile(
     r"""
     (localhost | \d{1,3}(\.\d{1,3}){3} | \[[0-9A-Fa-f:.]+\]) ([:,/].*)?  # names a machine
-    | [^/]*,[^/]*                                                         # several
-    | [^/]+:\d+/?                                                         # host:port
+    | [^/]*,.*                                                            # several
+    | [^/]+:\d+(/.*)?                                                     # host:port
     """,
     re.VERBOSE | re.DOTALL,
 )
 """Matches targets without a scheme that are addresses and not a directory."""
+
+_PATH = re.compile(r"[/\\~]|\.\.?([/\\]|\Z)|[A-Za-z]:[/\\]")
+"""Matches the beginning of a path, also on Windows."""
+
+_WRAPPED = re.compile(r"""[\s\ufeff"'`\u2018\u201c]|.*://""", re.DOTALL)
+"""Matches what a file of variables can leave before a target, such as quotes or the name."""
 
 _MEMORY = re.compile(r":?memory:?|:mem:", re.IGNORECASE)
 """The spellings of "memory:" in other libraries."""
@@ -69,7 +76,7 @@ Target = Memory | Directory | Cluster
 def parse_target(target: str | os.PathLike[str]) -> Target:
     """Return the kind of store that the target names, or raise `InvalidTarget`."""
     if isinstance(target, os.PathLike):
-        return Directory(Path(target))
+        return _parse_directory(Path(target))
     if not isinstance(target, str):
         raise InvalidTarget(
             f"a target must be a str or a path, not {type(target).__name__}: "
@@ -99,14 +106,48 @@ def parse_target(target: str | os.PathLike[str]) -> Target:
             f'{target!r} is ambiguous: give "memory:" for a store in memory,'
             f' or "./{target}" for a directory'
         )
-    if _ADDRESSES.fullmatch(target.strip()):
-        return _parse_addresses(target.strip())
-    if os.path.basename(target) == target and not os.path.exists(target):  # noqa: PTH110, PTH119 - Path drops "./"
+    if not _PATH.match(target):
+        return _parse_unmarked(target)
+    path = Path(target)
+    is_literal = target.startswith(".") and str(path).startswith("~")  # Path drops "./".
+    return _parse_directory(path.absolute() if is_literal else path)
+
+
+def _parse_unmarked(target: str) -> Cluster | Directory:
+    """Parse a text that begins with neither a scheme nor the sign of a path."""
+    shown = "the target" if "@" in target else repr(target)  # It can contain a password.
+    if _ADDRESSES.fullmatch(bare := target.strip()) and not _WRAPPED.match(bare):
+        return _parse_addresses(bare)
+    if _WRAPPED.match(target):
         raise InvalidTarget(
-            f'{target!r} is ambiguous: give "kvorum://{target}" for a cluster, or "./{target}" for'
-            " a new directory"
+            f'{shown} begins with a quote, a space or other text: give only "kvorum://host:port,..."'
+            " or the path of a directory. Some files of variables keep the quotes around a value"
+        )
+    if not os.path.exists(target):  # noqa: PTH110 - Path.exists raises for a long text
+        name = "..." if "@" in target else target
+        raise InvalidTarget(
+            f'{shown} is ambiguous: give "kvorum://{name}" for a cluster, or "./{name}" for a new'
+            " directory"
         )
     return Directory(Path(target))
+
+
+def _parse_directory(path: Path) -> Directory:
+    """Expand a tilde at the beginning. A store that ignored it must not be left behind."""
+    if "kvorum:" in path.parts and not os.path.exists(path):  # noqa: PTH110 - as above
+        raise InvalidTarget('the path contains "kvorum:": give the target of a cluster as a str')
+    if not str(path).startswith("~"):
+        return Directory(path)
+    if os.path.exists(path):  # noqa: PTH110 - as above
+        raise InvalidTarget(
+            f"{str(path)!r} is ambiguous, because the working directory has a folder"
+            f" {path.parts[0]!r}: give {str(path.absolute())!r} for the store there, or move it to"
+            " the home directory"
+        )
+    try:
+        return Directory(path.expanduser())
+    except RuntimeError:
+        raise InvalidTarget(f"{path.parts[0]!r} names no home directory") from None
 
 
 def split_namespace(target: Target, namespace: str | None) -> tuple[Target, str]:

@@ -64,9 +64,7 @@ def from_store(
             async with asyncio.timeout(COMPLETION_SECONDS):
                 return await find(kv, ctx, incomplete)
 
-        target = ctx.params.get("target")
-        # The shell has not expanded a tilde in the line yet.
-        target = os.path.expanduser(target) if target else os.environ.get(TARGET_VARIABLE)  # noqa: PTH111 - Path would change the slashes of an address
+        target = ctx.params.get("target") or os.environ.get(TARGET_VARIABLE)
         namespace = ctx.params.get("namespace") or os.environ.get(NAMESPACE_VARIABLE) or None
         try:
             names = with_store(target, namespace, COMPLETION_SECONDS, find_in_time)
