@@ -1,7 +1,7 @@
 """The built-in codecs, and the functions that apply a codec to keys, values and records."""
 
 import json
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from enum import Enum
 from functools import cache, lru_cache
@@ -343,25 +343,26 @@ def _to_supported(value: Any) -> Any:
 
 
 _SEQUENCES: Final = (list, tuple)
+_MAPPINGS: Final = (dict, Mapping)  # The test for `dict` is faster.
 _SCALARS: Final = frozenset((str, int, float, bool, type(None)))
 
 
 def _check_keys(value: Any) -> None:
-    """Reject dict keys other than str: json silently converts them, msgpack cannot read them."""
+    """Reject keys other than str: json silently converts them, and msgpack cannot read them."""
     waiting: list[Iterable[Any]] = [(value,)]
     while waiting:
         for item in waiting.pop():
             if type(item) in _SCALARS:  # `isinstance` is slow if it fails.
                 continue
-            if isinstance(item, dict):
+            if type(item) is not dict and isinstance(item, _SEQUENCES):
+                waiting.append(item)
+            elif isinstance(item, _MAPPINGS):
                 for key in item:
                     if not isinstance(key, str):
                         raise InvalidValue(
                             f"the keys of a dict must be str, not {key.__class__.__name__}"
                         )
                 waiting.append(item.values())
-            elif isinstance(item, _SEQUENCES):
-                waiting.append(item)
 
 
 _write_json = json.JSONEncoder(

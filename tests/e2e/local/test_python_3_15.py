@@ -59,3 +59,14 @@ def test_what_needs_a_node_names_the_cause_and_another_python(
     assert ran.returncode != 0
     assert "rocksdict, which has no wheel for Python 3.15" in said
     assert "python3.14 -m venv" in said
+
+
+def test_the_keys_of_a_frozendict_are_checked(tmp_path: Path) -> None:
+    program = """
+from kvorum.codecs import JSON
+print(JSON.encode(frozendict(a=1)))
+JSON.encode([frozendict(cart=frozendict({7: 2}))])
+"""
+    ran = run(tmp_path, PYTHON, "-c", program)
+    assert ran.stdout.strip() == repr(b'{"a":1}')
+    assert "must be str, not int" in ran.stderr
