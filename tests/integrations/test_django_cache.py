@@ -5,6 +5,7 @@ Django's own tests for cache backends run in `tests/integrations/upstream`.
 
 import asyncio
 import logging
+import time
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from datetime import date
@@ -103,6 +104,12 @@ async def test_what_has_expired_is_not_stored(call: Call, timeout: float) -> Non
     assert await call("add", "a", 2, timeout) is False
     assert await call("touch", "a", timeout) is True
     assert await call("has_key", "a") is False
+
+
+@pytest.mark.parametrize("unit", [1, 1000])
+def test_a_unix_time_is_no_timeout(unit: int) -> None:
+    with pytest.raises(InvalidArgument, match=r"timeout is .* a Unix time"):
+        cache_at(ignore_errors=True).set("a", 1, (time.time() + 600) * unit)
 
 
 def test_how_long_entries_live() -> None:

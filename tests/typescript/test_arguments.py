@@ -95,3 +95,20 @@ async def test_pages_and_counts_become_json(example: Path, node: SecuredNode) ->
         await Counter(kv, "a").add(2**53)
         with pytest.raises(Thrown, match="beyond"):
             await ts(f"{counter}.getNumber()")
+
+
+async def test_a_point_in_time_is_no_duration(example: Path, node: SecuredNode) -> None:
+    async with both(example, node) as (_, ts):
+        for call in "kv.put('k', 1, {ttlMs: at})", "kv.touch('k', at)":
+            with pytest.raises(Thrown, match=r"RangeError: .*ttlMs.* is a Unix time"):
+                await ts(f"((at) => {call})(Date.now() + 600_000)")
+        # The Unix time in seconds is an ordinary duration in milliseconds: about three weeks.
+        for duration in "Math.round(Date.now() / 1000)", "57 * 365 * 86_400_000":
+            assert await ts(f"await kv.put('k', 1, {{ttlMs: {duration}}}) > 0n")
+
+
+async def test_an_unclear_target_is_refused(example: Path, node: SecuredNode) -> None:
+    async with both(example, node) as (_, ts):
+        for target in '"kvorum://localhost:1"', "'localhost:1'", "data/shop", "./data", "~/shop":
+            with pytest.raises(Thrown, match="the target must have the form"):
+                await ts("void kv.constructor.open({target})", target=target)

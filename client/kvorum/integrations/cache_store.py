@@ -31,7 +31,7 @@ from weakref import WeakKeyDictionary
 
 from kvorum import keys, limits
 from kvorum.codecs import encode_key
-from kvorum.durations import Duration, to_seconds
+from kvorum.durations import Duration, refuse_unix_time, to_seconds
 from kvorum.entry import Entry
 from kvorum.errors import Conflict, IntegerOverflow, KvorumError, NamespaceNotFound, NotAnInteger
 from kvorum.integrations import evicting_store, key_patterns
@@ -543,6 +543,7 @@ def _has_expired(ttl: float | None) -> bool:
 
 def _lifetime(ttl: float | None) -> float | None:
     """Return the `ttl` for the store, or None if it exceeds the longest TTL that is allowed."""
-    if ttl is None or ttl > to_seconds(limits.MAX_TTL_MS):
+    if ttl is None:
         return None
-    return max(ttl, _MIN_TTL_SECONDS)
+    refuse_unix_time("timeout", ttl)
+    return None if ttl > to_seconds(limits.MAX_TTL_MS) else max(ttl, _MIN_TTL_SECONDS)

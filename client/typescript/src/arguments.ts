@@ -56,8 +56,25 @@ export function options<F extends Fields>(fields: F) {
   return Object.assign(check, { fields });
 }
 
+const YEAR_MS = 365 * 24 * 3600 * 1000;
+/** Shorter durations are not compared with the clock. */
+const MIN_UNIX_MS = 1e12;
+
+/**
+ * Each option in milliseconds is a duration. One within a year of the present time is almost certainly
+ * a point in time. Whole years pass, so that a constant for "forever" does not fail when its time comes.
+ */
+function refuseUnixTime(ms: number): void {
+  if (Math.abs(ms - Date.now()) < YEAR_MS && ms % YEAR_MS) {
+    throw new RangeError(`${ms} is a Unix time: give a duration, such as expiresAt - Date.now()`);
+  }
+}
+
 function checkOption(name: string, check: Check<unknown>, value: unknown): void {
   try {
+    if (typeof value === "number" && value > MIN_UNIX_MS && name.endsWith("Ms")) {
+      refuseUnixTime(value);
+    }
     check(value);
   } catch (error) {
     (error as Error).message = `the option "${name}": ${(error as Error).message}`;

@@ -11,6 +11,7 @@ from kvorum._tools.etcd.caller import Caller
 from kvorum._tools.etcd.errors import Known
 from kvorum._tools.etcd.records import header
 from kvorum.codecs import encode_bound
+from kvorum.durations import Seconds
 from kvorum.errors import LeaseNotFound
 from kvorum.kv import KV
 from kvorumpb.etcd import etcd_pb2 as pb
@@ -29,7 +30,7 @@ async def grant(request: pb.LeaseGrantRequest, caller: Caller) -> pb.LeaseGrantR
     if request.TTL >= _REFUSED_TTL_SECONDS:
         raise Known.LEASE_TTL_TOO_LARGE.error()
     ttl = min(max(request.TTL, _MIN_TTL_SECONDS), limits.MAX_TTL_MS // 1000)
-    lease = await caller.kv.leases.grant(ttl, id=request.ID or None)
+    lease = await caller.kv.leases.grant(Seconds(ttl), id=request.ID or None)
     return pb.LeaseGrantResponse(
         header=await revisions.header_at(caller.kv, lease.revision), ID=lease.id, TTL=ttl
     )

@@ -29,6 +29,7 @@ from typing import Any, Final, NamedTuple
 from kvorum import codecs
 from kvorum._base.protocol.namespaces import hash_tag, partition_of
 from kvorum._tools.json_lines import fields, json_text
+from kvorum.durations import Seconds
 from kvorum.entry import Entry, IndexEntry
 from kvorum.errors import InvalidArgument
 
@@ -74,7 +75,8 @@ class Record:
 
     def ttl_at(self, now: float) -> float | None:
         """Return the TTL for a write at this Unix time."""
-        return self.ttl if self.expires_at is None else max(self.expires_at - now, MIN_TTL_SECONDS)
+        ttl = self.ttl if self.expires_at is None else max(self.expires_at - now, MIN_TTL_SECONDS)
+        return None if ttl is None else Seconds(ttl)
 
     def until(self, expires_at: float) -> Record | None:
         """Return the record with this Unix time as its expiry, or None if the time has passed."""
