@@ -107,7 +107,6 @@ async def _continue(
     if found.revision == NO_REVISION:
         return await fill(send, request, found, limit)
     request.revision = found.revision
-    request.ClearField("witnesses")
     if request.index.companion_key:
         request.index.companion_key = b""
     instant = Instant(found.log_time_ms, found.now_ms)
@@ -151,7 +150,6 @@ async def fill(
                 found.records.add().CopyFrom(record)  # `append` would serialize and parse it.
                 found.index_values.extend(values[position : position + 1])
         found.next_page_token = part.next_page_token
-        found.has_gap |= part.has_gap
     return True
 
 

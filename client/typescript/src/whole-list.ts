@@ -59,7 +59,7 @@ async function continueList(read: Read, first: Request, found: ListResponse): Pr
   const instant = new Instant(found);
   for (const record of found.records) instant.shows(record);
   try {
-    const same = { ...request, index, witnesses: [], revision: found.revision };
+    const same = { ...request, index, revision: found.revision };
     return await fill(read, same, found, instant);
   } catch (error) {
     if (hasReason(error, "COMPACTED")) return false;
@@ -91,7 +91,6 @@ export async function fill(read: Read, request: Request, found: ListResponse, in
       if (part.indexValues.length) found.indexValues.push(part.indexValues[position]);
     }
     found.nextPageToken = part.nextPageToken;
-    found.hasGap ||= part.hasGap;
   }
   return true;
 }

@@ -78,10 +78,11 @@ async def test_a_call_skips_a_long_prefix_and_reads_a_limited_number_of_pages(
     for number in range(40):
         writes.put(f"lock:a:{number}", 1).put(f"lock:c{number}", 1)
     await writes.commit()
-    with pytest.raises(kvorum.LimitExceeded, match="pass a limit"):
-        await list_lines(memory)
+    await memory.put("lock:d:1", CALLER)
+    for whole in await list_lines(memory), await list_lines(memory, limit=2):
+        assert [line.name for line in whole.lines] == ["b", "d"]
     with counting(memory) as trips:
-        page = await list_lines(memory, limit=100)
+        page = await list_lines(memory, limit=kvorum.UpTo(100))
     assert [line.name for line in page.lines] == ["b"]
     assert page.cursor is not None
     assert trips.count <= 20

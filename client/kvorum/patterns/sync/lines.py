@@ -41,12 +41,13 @@ def list_lines(
             print(line.name, line.holders[0].owner, len(line.waiting))
 
     The lines are in the order of their keys. Each line shows one moment. `timeout` applies to each
-    read. Without `limit` and `cursor`, this returns all lines, or raises `LimitExceeded`. Otherwise
-    it returns a page, and only its `cursor` says whether more lines can follow.
+    read. Without `limit` and `cursor`, this returns all lines. Otherwise it returns a page, which
+    has `limit` lines unless it is the last one.
 
-    Cost: one round trip for up to 500 callers, and at most 20 round trips. In a partitioned
-    namespace, this applies to each partition. Several partitions can have a line with the same
-    name (`NamedLine.partition`). Such lines are on one page, even if they exceed the `limit`.
+    Cost: one round trip for up to 500 callers. With `limit=UpTo(n)`, a page ends after 20 round
+    trips. In a partitioned namespace, this applies to each partition. Several partitions can have a
+    line with the same name (`NamedLine.partition`). Such lines are on one page, even if they exceed
+    the `limit`.
     """
     return toolkit.check_sync_store(kv).run(
         lambda store: asynchronous.list_lines(

@@ -10,6 +10,7 @@ from starlette.routing import Route
 
 from kvorum._tools.console import text
 from kvorum._tools.console.context import console_of, render
+from kvorum.entry import UpTo
 from kvorum.errors import PermissionDenied
 from kvorum.patterns import LineKind, LinePage, list_lines, read_line
 
@@ -26,7 +27,7 @@ async def show_all(request: Request) -> Response:
 
     async def read(kind: LineKind) -> LinePage | None:
         try:
-            return await list_lines(kv, kind, prefix=prefix, limit=LINES, cursor=cursor)
+            return await list_lines(kv, kind, prefix=prefix, limit=UpTo(LINES), cursor=cursor)
         except PermissionDenied:
             return None
 
