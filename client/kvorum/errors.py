@@ -213,11 +213,17 @@ class FutureRevision(InvalidArgument):
 class OperationFailed(KvorumError):
     """An operation has failed, so its transaction has written nothing.
 
-    Metadata: `operation`, the position of the failed operation in its transaction, from 0.
+    Metadata: `operation`, the position of the failed operation in its transaction, from 0. If
+    there is also `failed_check`, the position counts from `otherwise`.
     """
 
     reason = "OPERATION_FAILED"
     code = Code.FAILED_PRECONDITION
+
+    @property
+    def key(self) -> str | None:
+        """The key of the failed operation. None if the error is not about one key."""
+        return self.metadata.get("key")
 
 
 class NotAnInteger(OperationFailed):

@@ -6,6 +6,7 @@ from operator import methodcaller
 
 import pytest
 
+import kvorum
 from kvorum import KV, Transaction, outside_transaction
 from kvorum._calls.optimistic import RetryLoop
 from kvorum.codecs import JSON
@@ -103,3 +104,22 @@ async def test_keep_ttl_keeps_that_of_an_earlier_write(kv: KV, exists: bool) -> 
             for writes in [[first, second]] if key == "a" else [[first], [second]]:
                 await commit(*writes)
         assert await kv.ttl("a") == pytest.approx(await kv.ttl("b"), abs=400), (first, second)
+
+
+async def test_a_failed_operation_names_its_key() -> None:
+    async def sell(txn: kvorum.Transaction) -> None:
+        for name in "apples", "pears", "plums":
+            txn.add(name, -1, min=0)
+
+    taken = [kvorum.IndexEntry("name", "a", unique=True)]
+    async with kvorum.open("memory:") as kv:
+        await kv.atomic().put("apples", 1).put("text", "a", index_entries=taken).commit()
+        for key, failing in (
+            ("pears", lambda: kv.transaction().run(sell)),
+            ("text", lambda: kv.add("text")),
+            ("other", lambda: kv.put("other", 1, index_entries=taken)),
+            ("absent", lambda: kv.atomic().get("text").put("absent", keep_value=True).commit()),
+        ):
+            with pytest.raises(kvorum.OperationFailed, match=f"key '{key}'") as raised:
+                await failing()
+            assert raised.value.key == key

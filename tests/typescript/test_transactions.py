@@ -258,3 +258,16 @@ async def test_lists_are_whole_at_one_revision(example: Path, node: SecuredNode)
         for number in range(5):
             await kv.put(f"k:{number}", "a" * 1_500_000, index_entries=[IndexEntry("i", "a")])
         assert await ts(run) == [6, 4, 6, 6, 5]
+
+
+async def test_a_failed_operation_names_its_key(example: Path, node: SecuredNode) -> None:
+    async with both(example, node) as (_, ts):
+        sell = "kv.atomic().add('a', 1).add('b', -1, {min: 0}).add('c', 1).commit()"
+        with pytest.raises(Thrown, match=r'the min 0 \(key "b"\)'):
+            await ts(sell)
+        otherwise = """kv.txn({
+            checks: [{key: Buffer.from('a'), exists: true}],
+            operations: [{add: {key: Buffer.from('a'), amount: 1n}}],
+            otherwise: [{add: {key: Buffer.from('c'), amount: 2n, max: 1n}}],
+        }).catch((error) => error.metadata.key)"""
+        assert await ts(otherwise) == "c"

@@ -17,13 +17,28 @@ from kvorum._calls.arguments import (
     check_past_revision,
 )
 from kvorum._calls.ranges import encode_listed, encode_range, note_empty
-from kvorum.codecs import Codec, Key, decode_entry, encode_bound, encode_key, encode_value
+from kvorum.codecs import (
+    Codec,
+    Key,
+    decode_entry,
+    decode_key,
+    encode_bound,
+    encode_key,
+    encode_value,
+)
 from kvorum.durations import Duration, to_seconds, ttl_to_milliseconds, window_to_milliseconds
 from kvorum.entry import Entry, IndexEntry, Page
-from kvorum.errors import InvalidArgument, KvorumError, LimitExceeded
+from kvorum.errors import (
+    InvalidArgument,
+    KvorumError,
+    LimitExceeded,
+    OperationFailed,
+    RangeTooLarge,
+    ResultTooLarge,
+)
 from kvorum.model import LeaseOrId, RateLimit, RateLimitResult, RateLimitState, Sum
 from kvorumpb.v1 import command_pb2 as pb
-from kvorumpb.v1.kv_pb2 import PutRequest
+from kvorumpb.v1.kv_pb2 import Call, PutRequest
 
 _ALGORITHMS: Final = {
     "sliding_log": pb.RateLimit.SLIDING_LOG,
@@ -306,6 +321,21 @@ def written_key(operation: pb.Operation) -> bytes | None:
             return operation.touch.key
         case _:
             return None
+
+
+def name_key(error: OperationFailed, call: Call) -> None:
+    """Add the key of the failed operation to the error of a call.
+
+    The nodes store errors for retries, so their messages cannot change.
+    """
+    if isinstance(error, RangeTooLarge | ResultTooLarge):  # These are about all operations.
+        return
+    sent, position = call.txn.transaction, int(error.metadata.get("operation", 0))
+    branch = sent.otherwise if "failed_check" in error.metadata else sent.operations
+    if key := call.put.key or (position < len(branch) and written_key(branch[position])):
+        error.metadata = {**error.metadata, "key": decode_key(key)}
+        error.message += f" (key {error.key!r})"
+        error.args = (error.message,)
 
 
 def limited_keys(operation: pb.Operation) -> list[bytes]:

@@ -4,6 +4,7 @@ import type { ServiceError } from "@grpc/grpc-js";
 import { shareBetweenBundles } from "./bundles.js";
 import { ErrorInfo, RetryInfo } from "./generated/google/rpc/error_details.js";
 import { Status } from "./generated/google/rpc/status.js";
+import type { Transaction } from "./generated/kvorumpb/v1/command.js";
 
 const DETAILS = "grpc-status-details-bin";
 const { ABORTED, CANCELLED, DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE, UNKNOWN } = status;
@@ -61,6 +62,22 @@ type Details = Partial<Pick<KvorumError, "isOutage" | "mayBeApplied" | "metadata
 export function clientError(reason: string, message: string, details: Details = {}): KvorumError {
   const error = new KvorumError(serviceError(status.FAILED_PRECONDITION, message));
   return Object.assign(error, { reason }, details);
+}
+
+const ABOUT_ALL_OPERATIONS = ["RANGE_TOO_LARGE", "RESULT_TOO_LARGE"];
+
+/** Adds the key of the failed operation. The nodes store errors for retries, so they cannot do it. */
+export function nameKey(error: unknown, sent: Transaction): unknown {
+  if (!(error instanceof KvorumError) || ABOUT_ALL_OPERATIONS.includes(error.reason)) return error;
+  const { metadata, message } = error;
+  const branch = "failed_check" in metadata ? sent.otherwise : sent.operations;
+  const { put, add, touch } = branch[Number(metadata.operation)] ?? {};
+  const key = (put ?? add ?? touch)?.key;
+  if (!key) return error;
+  metadata.key = Buffer.from(key).toString();
+  error.message += ` (key ${JSON.stringify(metadata.key)})`;
+  error.stack = error.stack?.replace(message, () => error.message);
+  return error;
 }
 
 export function aborted({ reason: cause }: AbortSignal): KvorumError {

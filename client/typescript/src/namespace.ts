@@ -5,7 +5,7 @@
 import { randomBytes } from "node:crypto";
 import type { MethodDefinition } from "@grpc/grpc-js";
 import { type Call, type Connection, isTimeout, type Way } from "./connection.js";
-import { clientError, hasReason } from "./errors.js";
+import { clientError, hasReason, nameKey } from "./errors.js";
 import type { TransactionResult } from "./generated/kvorumpb/v1/command.js";
 import { KVService, ListRequest, type TxnRequest } from "./generated/kvorumpb/v1/kv.js";
 import type { NamespaceInfo } from "./generated/kvorumpb/v1/namespace.js";
@@ -163,7 +163,9 @@ export class Namespace {
         way.timeoutMs = timeoutOf(limits);
         return (await this.connection.call(KVService.txn, next, way)).result!;
       } catch (error) {
-        if (!hasReason(error, "CLIENT_FORGOTTEN")) return this.rethrow(error);
+        if (!hasReason(error, "CLIENT_FORGOTTEN")) {
+          return this.rethrow(nameKey(error, request.transaction!));
+        }
         if (this.clientId === registration) this.clientId = undefined;
         if (error.mayBeApplied) throw error;
       } finally {

@@ -64,6 +64,8 @@ def result_reply(
     reply.id = call
     if result.HasField("error"):
         error = _error_of(result.error, allowed)
+        if result.HasField("failed_check") and "operation" in error.metadata:
+            error.metadata = {**error.metadata, "failed_check": str(result.failed_check)}
         stats.errors[error.code] += 1
         reply.error.CopyFrom(to_status(error))
         return reply

@@ -67,7 +67,9 @@ async def test_a_failure_is_named_and_writes_nothing(kv: KV) -> None:
         await kv.atomic().check(A, version=2, compare="<").commit()
     with pytest.raises(OutOfBounds) as failed:
         await kv.atomic().put(B, 1).add(N, 2, max=1).commit()
-    assert failed.value.metadata["operation"] == "1"
+    assert (failed.value.metadata["operation"], failed.value.key) == ("1", N)
+    with pytest.raises(OutOfBounds, match=f"the max 1 .key '{N}'"):
+        await kv.atomic().check(A, exists=False).add(B).otherwise().add(N, 2, max=1).commit()
     assert keys(await kv.list()) == [A]
 
 

@@ -46,7 +46,8 @@ Errors: an error has a gRPC status code and a google.rpc.Status with these detai
 
 A unary call has the google.rpc.Status in the trailing metadata `grpc-status-details-bin`,
 which is limited to 8 KiB. Longer texts are truncated and end with "…", and the metadata
-entry `truncated` names the entries that were cut, separated by commas.
+entry `truncated` names the entries that were cut, separated by commas. An error with
+`operation` also has `failed_check` if that operation is in `otherwise`, except up to 0.13.0.
 
   reason               status code           metadata, meaning
   INVALID_ARGUMENT     INVALID_ARGUMENT      malformed, or has a field that the node does not know
