@@ -414,6 +414,45 @@ async def test_an_index_of_an_earlier_release_never_hides_null_in_a_later_field(
         assert await ts(ids, bounds={"prefix": [1]}) == ["2", "3", "1"]
 
 
+async def test_a_scan_misses_no_record_that_moves(example: Path, node: SecuredNode) -> None:
+    scan = """await (async (players, seen = []) => {
+        for await (const {id} of players.scan('score', range({start: 0}))) {
+            if (!seen.length) await players.put('1004', {score: 0});
+            if (id === '1') await players.put(id, {score: 5000});
+            seen.push(Number(id));
+        }
+        return seen;
+    })(await Collection.open(kv, 'player', {score: {fields: ['score']}}))"""
+    async with both(example, node) as (kv, ts):
+        players = Collection(kv, "player", indexes={"score": Index("score")})
+        await players.put_many({n: {"score": n} for n in range(1005)})
+        assert await ts(scan) == [*range(1000), 1004, *range(1000, 1004)]
+
+
+async def test_lists_of_large_records_are_whole(example: Path, node: SecuredNode) -> None:
+    theirs = "(await Collection.open(kv, 'big', {n: {fields: ['n']}}))"
+    async with both(example, node) as (kv, ts):
+        ours = Collection(kv, "big", indexes={"n": Index("n")})
+        await ours.put_many({n: {"n": n, "x": "x" * 2_200_000} for n in range(4)})
+        await kv.put("big:0:photo", 0)
+        for call in ("list(options)", "find('n', range({start: 0}), options)"):
+            ids = f"(await {theirs}.{call}).entries.map((one) => one.id).join('')"
+            assert await ts(ids, options={"limit": 3}) == "012"
+            assert await ts(ids, options={}) == "0123"
+
+
+async def test_a_script_cannot_drop_the_entries_of_a_record(
+    example: Path, node: SecuredNode
+) -> None:
+    async with both(example, node) as (kv, ts):
+        await Collection(kv, "guest", indexes={"n": Index("n")}).put(1, {"n": 1})
+        with pytest.raises(Thrown, match="is a record of a collection"):
+            await ts("kv.put('guest:1', {})")
+        put = "{key: Buffer.from('guest:1'), value: Buffer.from('{}'), indexEntries: []}"
+        await ts(f"void await kv.txn({{operations: [{{put: {put}}}]}})")
+        assert not await kv.list(index="guest:n")
+
+
 async def test_a_cursor_can_belong_to_a_newer_catalog(example: Path, node: SecuredNode) -> None:
     items = "await Collection.open(kv, 'item', {price: {fields: ['price'], unique: false}})"
     async with both(example, node) as (kv, ts):

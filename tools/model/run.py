@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 from kvorumpb.v1.command_pb2 import (
     AddOperation,
     Check,
+    Command,
     CompactOperation,
     DeleteOperation,
     DeleteRangeOperation,
@@ -47,10 +48,8 @@ _COMPARISONS: Final[tuple[Callable[[Any, Any], bool], ...]] = (
 class Run:
     """A running transaction."""
 
-    def __init__(
-        self, model: Model, writable: tuple[bytes, ...] | None, *, short_searches: bool
-    ) -> None:
-        self.short_searches = short_searches
+    def __init__(self, model: Model, writable: tuple[bytes, ...] | None, command: Command) -> None:
+        self.command, self.short_searches = command, command.short_searches
         self.writable = writable
         """The prefixes that the user may write. None: all keys."""
         self.leases = dict(model.leases)
@@ -266,6 +265,8 @@ class Run:
             leases.require_usable(self, put.lease)
         if current is None and (put.keep_value or put.keep_lease):
             raise Failed(OperationError.KEY_NOT_FOUND)
+        if current is not None and not (entries or put.keep_value or put.drop_index_entries):
+            self._guard_record(put.key, current)
         cell = Cell(put.value, 0, 0, 0, 0, 0, put.metadata, entries)
         ttl, lease = self._after(put.ttl_ms), put.lease
         if current is not None:
@@ -276,6 +277,16 @@ class Run:
                 if len(cell.value) >= self.model.bounds.apart_bytes:
                     self.replaced_bytes += len(cell.value)
         self._write(put.key, current, replace(cell, expire_time_ms=ttl, lease=lease))
+
+    def _guard_record(self, key: bytes, current: Cell) -> None:
+        parts = key.split(b":")
+        if not (self.command.guards_records and len(parts) == 2 and parts[1]):
+            return
+        prefix, catalog = parts[0] + b":", b"collection:" + parts[0]
+        is_indexed = any(index.encode().startswith(prefix) for index, *_ in current.entries)
+        is_checked = catalog in [check.key for check in self.command.transaction.checks]
+        if is_indexed and catalog in self.model.live(self.cells) and not is_checked:
+            raise Failed(OperationError.RECORD_OF_COLLECTION)
 
     def _delete(self, delete: DeleteOperation, live: Cells, result: OperationResult) -> None:
         cell = live.get(delete.key)

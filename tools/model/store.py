@@ -211,10 +211,7 @@ class Model:
 
     def _transact(self, command: Command) -> TransactionResult:
         writable = tuple(command.writable.prefixes) if command.HasField("writable") else None
-        transaction, run = (
-            command.transaction,
-            Run(self, writable, short_searches=command.short_searches),
-        )
+        transaction, run = (command.transaction, Run(self, writable, command))
         failed: int | None = None
         try:
             for position, check in enumerate(transaction.checks):

@@ -1,12 +1,14 @@
 """Refuses a write that would leave a record of a collection without its index entries.
 
 The store computes no entries, and a put replaces them. Searches would then miss the record, and its
-unique values would be free. Only the client knows which keys are records: `NAME:ID`, for each
-collection with indexes that the program has declared. A put with `index_entries` is never refused.
+unique values would be free. The store refuses a put that would drop entries, but only the client
+can notice a new record at no cost: `NAME:ID`, for each collection with indexes that the program has
+declared. A put with `index_entries` is never refused.
 """
 
 from typing import Final
 
+from kvorum._base.protocol.record_keys import collection_of
 from kvorum.codecs import decode_key
 from kvorum.errors import InvalidArgument
 
@@ -32,8 +34,7 @@ class IndexedKeys:
 
     def _has_function(self, key: bytes) -> bool | None:
         """None if the key is no record."""
-        name, _, rest = key.partition(b":")
-        return self._names.get(name) if rest and b":" not in rest else None
+        return self._names.get(collection_of(key) or b"")
 
 
 NO_COLLECTIONS: Final = IndexedKeys("")

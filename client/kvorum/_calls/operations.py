@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from kvorum import limits
 from kvorum._base.protocol.operations import qualified_key
+from kvorum._base.protocol.record_keys import collection_of
 from kvorum._calls.arguments import (
     check_amount,
     check_bool,
@@ -232,6 +233,8 @@ def set_index_entries(
         _check_limit(what, "MAX_INDEX_ENTRIES", limits.MAX_INDEX_ENTRIES, count)
     if len(distinct) < count:
         raise InvalidArgument(f"two index entries of {key!r} have the same index and value")
+    if not count and collection_of(written.key) is not None:
+        written.drop_index_entries = True
 
 
 def read_result(

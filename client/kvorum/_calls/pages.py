@@ -182,13 +182,3 @@ def _retrieve_error(task: asyncio.Task[Any]) -> None:
     """Retrieve the error, so that asyncio does not log it if the scan has ended early."""
     if not task.cancelled():
         task.exception()
-
-
-def too_long(advice: str) -> LimitExceeded:
-    """Return the error for a list that must be complete, and does not fit into one page."""
-    return LimitExceeded(
-        f"the list does not fit into one page of {limits.MAX_PAGE_RECORDS:,} entries and"
-        f" {limits.MAX_PAGE_BYTES // limits.MIB} MiB: {advice}",
-        limit="MAX_PAGE_RECORDS",
-        maximum=limits.MAX_PAGE_RECORDS,
-    )

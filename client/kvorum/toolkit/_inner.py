@@ -3,7 +3,7 @@
 from kvorum._base.platform.clocks import monotonic
 from kvorum._base.platform.pipes import writing_output
 from kvorum._base.threads.together import stay_alone
-from kvorum._calls.pages import ENTRY_BYTES, paging, too_large, too_long
+from kvorum._calls.pages import ENTRY_BYTES, paging, too_large
 from kvorum._calls.preparation import prepare_at_opening
 from kvorum._calls.target import Cluster, Directory, Memory, parse_target, split_namespace
 from kvorum._calls.without_loop import is_exclusive, read_without_loop, runs_in_this_loop
@@ -28,7 +28,6 @@ __all__ = [
     "split_namespace",
     "stay_alone",
     "too_large",
-    "too_long",
     "types_at",
     "with_precondition",
     "writing_output",

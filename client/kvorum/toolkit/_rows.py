@@ -28,6 +28,9 @@ class Rows:
         record = self._response.companion
         return decode_entry(record, codecs.BYTES) if record.revision else None
 
+    def moved_keys(self) -> list[str]:
+        return [codecs.decode_key(key) for key in self._response.moved_keys[:]]
+
     def page(self, codec: Codec[Any], names: Names | None = None) -> Page[Any]:
         return codecs.decode_page(self._response, codec, keys_only=self._keys_only, names=names)
 
@@ -55,6 +58,7 @@ async def read_rows(
     timeout: float | None,
     *,
     companion: str | None = None,
+    moved_since: int | None = None,
     **options: Any,
 ) -> Rows:
     """Like `KV.list`. kv.proto describes the further arguments."""
@@ -62,6 +66,8 @@ async def read_rows(
     request = call.list
     if companion is not None:
         request.index.companion_key = codecs.encode_key(companion)
+    if moved_since is not None:
+        request.index.moved_since = moved_since
     set_consistency(request, kv._consistency, None)  # noqa: SLF001 - only patterns need this
     response = await read_list(kv._send, call, options["limit"], kv._seconds(timeout))  # noqa: SLF001 - as above
     return Rows(response, keys_only=request.keys_only)

@@ -50,7 +50,7 @@ import {
   type ListResponse,
   TxnRequest,
 } from "./generated/kvorumpb/v1/kv.js";
-import { IndexedKeys } from "./indexed-keys.js";
+import { dropsEntries, IndexedKeys } from "./indexed-keys.js";
 import { typeOf } from "./json.js";
 import { Limits } from "./limits.js";
 import { Namespace } from "./namespace.js";
@@ -381,7 +381,8 @@ export class Kvorum {
     checkMessage(transaction, request.transaction, "the transaction");
     if (repeats) REPEATED.add(request.transaction!);
     const steps = [...(transaction.operations ?? []), ...(transaction.otherwise ?? [])];
-    for (const step of steps) {
+    const sent = [...request.transaction!.operations, ...request.transaction!.otherwise];
+    for (const [position, step] of steps.entries()) {
       const { add, touch, rateLimit, deleteRange } = step;
       if (deleteRange && !deleteRange.range?.end?.length) {
         throw new RangeError("deleteRange without an end could delete all keys: use deletePrefix");
@@ -392,6 +393,7 @@ export class Kvorum {
         throw new TypeError("a rate limit needs a cost: usually 1n, or 0n to read its state");
       }
       this.indexedKeys.check(step);
+      if (dropsEntries(step)) sent[position].put!.dropIndexEntries = true;
     }
     const isRead = steps.every((step) => step.get || step.list || step.getLease);
     return this.within(limits).send(request.transaction!, async (limits) => {

@@ -101,12 +101,6 @@ export function paging(given: Paging) {
   return { isWhole, page: { pageSize: limit, pageToken: cursor ?? "", reverse } };
 }
 
-export const tooLong = () =>
-  new RangeError(
-    "the records do not fit into one page of 10,000 records and 4 MiB: use scan, or pass a limit " +
-      "and continue with the cursor",
-  );
-
 /** Without either option, a write removes the TTL of an existing record, as in Python. */
 export const EXPIRY = options({ ttlMs: positive, keepTtl: boolean });
 export type Expiry = OptionsOf<typeof EXPIRY>;

@@ -18,6 +18,7 @@ The modules, in the order in which a write uses them:
 The modules for reads and snapshots:
 
     listing.py        pages of records, with cursor.py for the page tokens
+    moved_records.py  the records that writes have moved behind a scan by index
     counting.py       counts the records of a range
     sizes.py          the space that each key uses
     overdue.py        finds the reads that must wait until an expiry is in the log

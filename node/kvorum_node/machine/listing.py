@@ -27,6 +27,7 @@ from kvorum.errors import InvalidCursor, ResultTooLarge
 from kvorum_node.machine import cursor, history, records
 from kvorum_node.machine.counting import Counts, View
 from kvorum_node.machine.cursor import Cursor, Position, ReadPoint, Selection
+from kvorum_node.machine.moved_records import MovedRecords
 from kvorum_node.machine.overdue import NeedsLogTime, Overdue
 from kvorum_node.machine.past import ResumableScan, Span
 from kvorum_node.machine.steps import Steps, advance
@@ -90,6 +91,11 @@ class Listing:
             self._page = index(last)
         else:
             self._page = _PastIndex(view, index(last), last, request.page_size)
+        self._moved: MovedRecords | None = None
+        if last is not None and (since := request.index.moved_since):
+            self._moved = MovedRecords(
+                view, selection, self._read_point, since=since, last=last, may_read=may_read
+            )
         self._witnesses = [
             _Index(
                 view, select(group, ListRequest(index=one)), self._read_point, may_read, False, None
@@ -146,6 +152,12 @@ class Listing:
         history.require_readable(self._read_point.revision, view.oldest_revision, view.revision)
         if self._witnesses and not self._look_for_gap(view, must_pause):
             return False
+        if self._moved is not None:
+            if not self._moved.step(view, must_pause):
+                return False
+            self._response.moved_keys.extend(self._moved.keys)
+            self._page_bytes += self._moved.size_bytes
+            self._moved = None
         if not self._page_is_complete:
             self._page_is_complete = self._fill(view, must_pause)
             if not self._page_is_complete:

@@ -9,6 +9,7 @@ from kvorum.errors import (
     Compacted,
     FutureRevision,
     IntegerOverflow,
+    InvalidArgument,
     KeyNotFound,
     KvorumError,
     LeaseExists,
@@ -50,6 +51,7 @@ _OPERATION_ERRORS: dict[int, type[KvorumError]] = {
     OperationError.TOO_MANY_LEASES: LimitExceeded,
     OperationError.TOO_MANY_LEASE_KEYS: LimitExceeded,
     OperationError.LEASE_DENIED: PermissionDenied,
+    OperationError.RECORD_OF_COLLECTION: InvalidArgument,
 }
 
 

@@ -101,6 +101,8 @@ def add_command(call: Call, request: str | None, commands: CommandBatch) -> None
                 put.index_entries.extend(asked.index_entries)
             if asked.keep_ttl:
                 put.keep_ttl = True
+            if asked.drop_index_entries:
+                put.drop_index_entries = True
         case "delete":
             validation.validate_namespace(call.delete.namespace)
             validation.validate_key(call.delete.key)
@@ -131,6 +133,16 @@ def _command_of(
     command.sequence = origin.sequence
     command.acknowledged = origin.acknowledged
     return command
+
+
+def guard_records(command: Command, *, is_allowed: bool) -> None:
+    """Protect the index entries of collections, if the feature level allows that."""
+    if is_allowed:
+        command.guards_records = True
+        return
+    for operation in (*command.transaction.operations, *command.transaction.otherwise):
+        if operation.put.drop_index_entries:
+            operation.put.drop_index_entries = False
 
 
 def restrict_leases(command: Command, allowed: Permissions) -> bool:

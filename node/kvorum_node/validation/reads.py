@@ -131,6 +131,10 @@ def _validate_index_selection(selected: IndexSelection) -> None:
     validate_index_name(selected.index)
     if companion := selected.companion_key:
         validate_key(companion)
+    if selected.HasField("moved_since"):
+        validate_revision(selected.moved_since)
+        if not companion:
+            raise InvalidArgument("moved_since needs a companion_key")
     match selected.WhichOneof("values"):
         case "value":
             validate_index_value(selected.value)

@@ -55,6 +55,10 @@ ADDED = {
         "CompactOperation": "revision keep_changes",
     },
     levels.SHORT_SEARCHES: {"Command": "short_searches"},
+    levels.STREAMS: {
+        "Command": "guards_records",
+        "PutOperation": "drop_index_entries",
+    },
 }
 LEVELS = {
     f"{message}.{name}": level

@@ -357,6 +357,28 @@ class Comparison(RuleBasedStateMachine):
             some.append(Operation(put=put))
         self.apply([Command(transaction=Transaction(operations=[one])) for one in some], 0)
 
+    @rule(
+        key=st.sampled_from((b"c:1", b"c:1", b"c:1", b"c:", b"c:1:x", b"d:1")),
+        index=st.sampled_from(("c:i", "c:i", "c:i", "i")),
+        catalog_ms=ttls,
+        passed_ms=st.sampled_from((0, 0, 4)),
+    )
+    def replace_record(self, key: bytes, index: str, catalog_ms: int, passed_ms: int) -> None:
+        """Each kind of put without entries replaces a record of a collection."""
+        catalog = Operation(put=PutOperation(key=b"collection:c", ttl_ms=catalog_ms))
+        indexed = Operation(put=PutOperation(key=key, index_entries=[IndexEntry(index=index)]))
+        for guards, checks, options in (
+            (True, [], {}),
+            (False, [], {}),
+            (True, [Check(key=b"collection:c", exists=True)], {}),
+            (True, [], {"drop_index_entries": True}),
+            (True, [], {"keep_value": True}),
+        ):
+            self.apply([Command(transaction=Transaction(operations=[catalog, indexed]))], 0)
+            put = Operation(put={"key": key, **options})
+            transaction = Transaction(checks=checks, operations=[put])
+            self.apply([Command(transaction=transaction, guards_records=guards)], passed_ms)
+
     @rule(some=st.lists(places, min_size=1, max_size=3), passed_ms=st.sampled_from((0, 4, 30)))
     def check_recent_revisions(self, some: list[dict[str, Any]], passed_ms: int) -> None:
         """Otherwise few checks of `unchanged_since` would hold, or reach a limit."""
@@ -459,7 +481,7 @@ class Comparison(RuleBasedStateMachine):
         entries = {
             (index, *entry)
             for row in rows
-            for index in ("i", "i\0")
+            for index in ("i", "i\0", "c:i")
             if row[0].startswith(layout.index_prefix(index))
             for entry in layout.split_index_keys([row], index)
         }

@@ -7,6 +7,7 @@
     snapshot_file.py   the format of a snapshot file
     namespaces.py      the names of namespaces and groups, and the partition of a key
     partitions.py      the partition of a call
+    record_keys.py     recognizes the keys of the records of collections
     merged_list.py     a page of a list over all partitions
     change_table.py    tells the guests of a directory which keys have changed
     operations.py      the kinds of operations

@@ -115,6 +115,8 @@ def _partition_of_list(request: ListRequest, partitions: int) -> int | None:
         raise _no_common_revision()
     if (key := _key_of_selection(request)) is not None:
         return partition_of(key, partitions)
+    if request.index.HasField("moved_since"):
+        return partition_of(request.index.companion_key, partitions)
     if request.revision or request.snapshot:
         raise CrossPartition(
             "the listed keys can be in several partitions, and each partition has its own"

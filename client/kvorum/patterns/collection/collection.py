@@ -7,18 +7,25 @@ them, and the store removes the entries when the record is replaced, deleted or 
 import builtins
 from array import array
 from collections import defaultdict
-from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterable,
+    AsyncIterator,
+    Callable,
+    Iterable,
+    Mapping,
+)
 from contextlib import aclosing, suppress
 from copy import deepcopy
 from dataclasses import replace
 from functools import partial
 from types import EllipsisType
-from typing import Any, Final, Generic, Literal, TypeVar, overload
+from typing import Any, Generic, Literal, TypeVar, overload
 
 from kvorum.atomic import Atomic
 from kvorum.codecs import JSON, Typed, codec_of, decode_value, encode_value
 from kvorum.durations import Duration
-from kvorum.entry import Entry, IndexEntry, Page
+from kvorum.entry import Entry, IndexEntry, Page, UpTo
 from kvorum.errors import Conflict, InvalidArgument, UniqueViolation
 from kvorum.kv import KV
 from kvorum.limits import DEFAULT_PAGE_RECORDS
@@ -45,6 +52,7 @@ from kvorum.patterns.shared.arguments import (
 )
 from kvorum.toolkit import (
     Deadline,
+    check_limit,
     check_one_partition,
     check_partition_of_writes,
     in_calling_thread,
@@ -52,7 +60,7 @@ from kvorum.toolkit import (
     take_turn,
 )
 from kvorum.toolkit._guarded_puts import Indexed, needed_by_commit, put_guarded, refuse_plain_puts
-from kvorum.toolkit._inner import paging, too_long, with_precondition
+from kvorum.toolkit._inner import paging, with_precondition
 from kvorum.toolkit._rows import scan_rows
 from kvorum.toolkit._transactions import refuse_in_transaction
 from kvorum.transaction import Transaction
@@ -62,8 +70,6 @@ K = TypeVar("K", bound=Id)
 
 Bound = IndexValue
 """A value of an index. For an index of tuples, the first values of a tuple are enough."""
-
-_SCAN: Final = "iterate with scan, or pass limit to get a page"
 
 
 class Collection(Generic[T]):
@@ -394,7 +400,7 @@ class Collection(Generic[T]):
         async def read(cursor: str | None, size: int = bulk.GROUP_RECORDS) -> Page[Any]:
             deadline = Deadline.of(self._kv, timeout)
             if index is None:
-                return await self._records.page(size, cursor, deadline.left, keys_only=True)
+                return await self._records.page(UpTo(size), cursor, deadline.left, keys_only=True)
             options = {"limit": size, "cursor": cursor, "keys_only": True, "checks_all": True}
             return (await self._search(index, bounds, deadline, **options)).page(JSON)
 
@@ -461,12 +467,10 @@ class Collection(Generic[T]):
         Other keys between the records, such as `user:1:profile`, need further round trips.
         """
         deadline = Deadline.of(self._kv, timeout)
-        limit, cursor, must_be_complete = paging(limit, cursor)
+        limit, cursor, _ = paging(limit, cursor)
         page = await self._records.page(
             limit, cursor, deadline.left, reverse=reverse, snapshot=snapshot
         )
-        if must_be_complete and not page.complete:
-            raise too_long(_SCAN)
         return replace(page, entries=tuple(map(self._decode, page)))
 
     async def find(
@@ -482,14 +486,14 @@ class Collection(Generic[T]):
         reverse: bool = False,
         timeout: float | None = None,
     ) -> Page[T]:
-        """Read the matching records in the order of an index, with one round trip.
+        """Read the matching records in the order of an index, at one revision.
 
         Select records by their exact `value`, by a range from `start` (included) to `end`
         (excluded), or by a `prefix`: the beginning of a text, or the first values of a tuple.
         Without any of them, the result contains all records of the index. A record with several
         selected values is returned once, at the first of them.
 
-        Without `limit` and `cursor`, this returns all matches. If they exceed the largest page, it
+        Without `limit` and `cursor`, this returns all matches. Above `limits.MAX_LIST_BYTES`, it
         raises an error: use `scan` then. Pages work as in `KV.list`. A record whose index value
         changes between two pages can appear again, or not at all.
 
@@ -501,11 +505,9 @@ class Collection(Generic[T]):
         """
         bounds = _bounds(index, value, start, end, prefix)
         refuse_in_transaction(self._kv)
-        limit, cursor, must_be_complete = paging(limit, cursor)
+        limit, cursor, _ = paging(limit, cursor)
         options = {"limit": limit, "distinct": True, "cursor": cursor, "reverse": reverse}
         rows = await self._search(index, bounds, Deadline.of(self._kv, timeout), **options)
-        if must_be_complete and not rows.complete:
-            raise too_long(_SCAN)
         return rows.page(codec_of(self._type), self._schema)
 
     async def scan(
@@ -521,8 +523,10 @@ class Collection(Generic[T]):
     ) -> AsyncIterator[Entry[T]]:
         """Iterate over all records, or over all records that `find` would return.
 
-        No record appears twice, even if the loop changes its indexed field. A record is missed if
-        a write moves it to a position that the scan has already passed.
+        A record that matches during the whole scan appears exactly once, even if the loop or
+        another client changes its indexed field. If it moves to a position that the scan has
+        passed, it comes before the next page, and thus out of order. A scan of a range raises
+        `Compacted` if the loop needs longer for one page than the store keeps its history.
         """
         bounds = _bounds(index, value, start, end, prefix)
         if index is None and self._schema.is_reserved:
@@ -538,17 +542,16 @@ class Collection(Generic[T]):
                         yield entry
             return
         # Hashes in arrays need 8 bytes for each record, and a set of the keys would need over 100.
-        seen = defaultdict[int, "array[int]"](partial(array, "q"))
-        cursor, is_complete, first = None, False, None
-        while not is_complete:
-            page = await self.find(index, **bounds, limit=page_size, cursor=cursor, reverse=reverse)
-            first = page.revision if first is None else first
-            for entry in page:
-                codes = seen[(code := hash(entry.key)) & 0xFFFF]
-                if entry.revision <= first or code not in codes:
-                    codes.append(code)
-                    yield entry
-            cursor, is_complete = page.cursor, page.complete
+        seen, first = defaultdict[int, "array[int]"](partial(array, "q")), None
+        pages = self._index_pages(index, bounds, UpTo(check_limit(page_size)), reverse=reverse)
+        async with aclosing(pages):
+            async for revision, entries in pages:
+                first = revision if first is None else first
+                for entry in entries:
+                    codes = seen[(code := hash(entry.key)) & 0xFFFF]
+                    if entry.revision <= first or code not in codes:
+                        codes.append(code)
+                        yield entry
 
     async def count(
         self,
@@ -636,6 +639,26 @@ class Collection(Generic[T]):
     def _value(self, key: str, value: T) -> Value:
         codec = codec_of(self._type)
         return Value(key, encode_value(value, codec, key), codec, value)
+
+    async def _index_pages(
+        self, index: str, bounds: dict[str, Any], size: UpTo, *, reverse: bool
+    ) -> AsyncGenerator[tuple[int, Iterable[Entry[T]]]]:
+        """Yield each page with its revision, after the records that have moved behind its start."""
+        codec, cursor, since = codec_of(self._type), None, 0
+        options: dict[str, Any] = {"limit": size, "distinct": True, "reverse": reverse}
+        while True:
+            refuse_in_transaction(self._kv)
+            if "value" not in bounds:  # The records of one value are in the order of their keys.
+                options["moved_since"] = since
+            deadline = Deadline.of(self._kv, None)
+            rows = await self._search(index, bounds, deadline, cursor=cursor, **options)
+            for key in rows.moved_keys():
+                if moved := await self._kv.get(key, revision=rows.revision, type=codec):
+                    yield rows.revision, [self._schema.entry(moved)]
+            yield rows.revision, rows.page(codec, self._schema)
+            if rows.complete:
+                return
+            cursor, since = rows.cursor, rows.revision
 
     async def _with_fields(
         self, update: Update, fields: Mapping[str, Any], deadline: Deadline

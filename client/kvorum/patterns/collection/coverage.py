@@ -9,7 +9,7 @@ from kvorum.patterns.collection.definitions import Definition
 from kvorum.patterns.collection.rules import Rule
 from kvorum.patterns.collection.values import PLAIN, parts_of
 
-LACKS_FLOATS: Final = "has a nested field without a type, and can lack the records with a float"
+LACKS_FLOATS: Final = "has an older form, and can lack records with a float in a nested field"
 LACKS_NONE: Final = "has an older form, and can lack records with None in a later field"
 _OTHER_ORDER: Final = {
     *((own, stored) for own in ("decimal", "float", "time") for stored in (None, "text")),

@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from kvorum import limits
-from kvorum.entry import Entry, Page
+from kvorum.entry import Entry, Page, UpTo
 from kvorum.errors import Conflict, InvalidArgument, PermissionDenied
 from kvorum.kv import KV
 from kvorum.patterns.collection.indexes import Schema
@@ -44,24 +44,25 @@ class Records:
             positions = [at for at, entry in enumerate(page) if self._schema.is_record(entry)]
             missing = limit - len(found)
             if len(positions) > missing:  # The cursor of this page would skip records.
-                size = positions[missing]
+                size = UpTo(positions[missing])
                 continue
             found += (page.entries[at] for at in positions)
-            has_reached_max_bytes = len(page) < size
-            if page.complete or len(found) == limit or (found and has_reached_max_bytes):
+            ends_with_message = isinstance(limit, UpTo) and len(page) < size
+            if page.complete or len(found) == limit or (found and ends_with_message):
                 return replace(page, entries=tuple(found))
-            cursor, size = page.cursor, min(size * _GROWTH, limits.MAX_PAGE_RECORDS)
+            cursor, size = page.cursor, UpTo(min(size * _GROWTH, limits.MAX_PAGE_RECORDS))
 
     async def pages(self, timeout: float | None, **options: Any) -> AsyncIterator[Page[bytes]]:
-        cursor, is_complete = None, False
+        cursor, is_complete, size = None, False, UpTo(limits.DEFAULT_PAGE_RECORDS)
         while not is_complete:
-            page = await self.page(limits.DEFAULT_PAGE_RECORDS, cursor, lambda: timeout, **options)
+            page = await self.page(size, cursor, lambda: timeout, **options)
             yield page
             cursor, is_complete = page.cursor, page.complete
 
     async def first_page(self, deadline: Deadline) -> Page[bytes]:
         """As many records as a call can afford to look at, at one revision."""
-        return await self.page(limits.DEFAULT_PAGE_RECORDS, None, deadline.left, snapshot=True)
+        size = UpTo(limits.DEFAULT_PAGE_RECORDS)
+        return await self.page(size, None, deadline.left, snapshot=True)
 
     def scan(self, size: int, **options: Any) -> AsyncIterator[Entry[bytes]]:
         entries = self._kv.scan(self._schema.prefix, page_size=size, type="bytes", **options)

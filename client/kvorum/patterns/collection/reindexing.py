@@ -28,7 +28,7 @@ from typing import Any, Final
 from kvorum import keys
 from kvorum.atomic import Atomic
 from kvorum.codecs import Codec
-from kvorum.entry import Entry, IndexEntry, Page
+from kvorum.entry import Entry, IndexEntry, Page, UpTo
 from kvorum.errors import (
     Compacted,
     Conflict,
@@ -158,7 +158,7 @@ class Reindexing:
                 self._total = await self._records.count(self._timeout)
         await self._commit(lambda version: self._begin(version, restart=restart))
         while True:
-            page = await self._records.page(PAGE_RECORDS, self._cursor, lambda: self._timeout)
+            page = await self._records.page(UpTo(PAGE_RECORDS), self._cursor, lambda: self._timeout)
             # The oldest records begin, so that few index entries have to be moved again.
             by_age = sorted(page, key=lambda entry: entry.created_revision)
             try:

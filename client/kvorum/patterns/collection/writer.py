@@ -180,7 +180,7 @@ class Catalogs:
             self.forget(catalog.key)
             is_guess = False
         options |= {"revision": revision, "exists": exists, "timeout": deadline.left()}
-        return await self._kv.put(key, value, index_entries=given, type="bytes", **options)
+        return await self._kv.put(key, value, index_entries=given or None, type="bytes", **options)
 
     async def _catalog_of(
         self, key: str, deadline: Deadline, *, assume_absent: bool = False

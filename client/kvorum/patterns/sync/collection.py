@@ -327,14 +327,14 @@ class Collection(Generic[T]):
         reverse: bool = False,
         timeout: float | None = None,
     ) -> Page[T]:
-        """Read the matching records in the order of an index, with one round trip.
+        """Read the matching records in the order of an index, at one revision.
 
         Select records by their exact `value`, by a range from `start` (included) to `end`
         (excluded), or by a `prefix`: the beginning of a text, or the first values of a tuple.
         Without any of them, the result contains all records of the index. A record with several
         selected values is returned once, at the first of them.
 
-        Without `limit` and `cursor`, this returns all matches. If they exceed the largest page, it
+        Without `limit` and `cursor`, this returns all matches. Above `limits.MAX_LIST_BYTES`, it
         raises an error: use `scan` then. Pages work as in `KV.list`. A record whose index value
         changes between two pages can appear again, or not at all.
 
@@ -372,8 +372,10 @@ class Collection(Generic[T]):
     ) -> Iterator[Entry[T]]:
         """Iterate over all records, or over all records that `find` would return.
 
-        No record appears twice, even if the loop changes its indexed field. A record is missed if
-        a write moves it to a position that the scan has already passed.
+        A record that matches during the whole scan appears exactly once, even if the loop or
+        another client changes its indexed field. If it moves to a position that the scan has
+        passed, it comes before the next page, and thus out of order. A scan of a range raises
+        `Compacted` if the loop needs longer for one page than the store keeps its history.
         """
         return toolkit.iterate_ahead(
             self._kv,

@@ -113,8 +113,8 @@ export class Catalog<T> {
     }
     if (maySelectFloat(definition, wanted)) {
       throw new Error(
-        `the index "${index}" has a nested field without a type, and can lack the records with a ` +
-          "float: call Python's reindex",
+        `the index "${index}" has an older form, and can lack records with a float in a nested ` +
+          "field: call Python's reindex",
       );
     }
     let selected;

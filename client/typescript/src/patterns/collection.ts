@@ -29,12 +29,12 @@ import {
   paging,
   serializable,
   toJson,
-  tooLong,
   unescapePart,
   utf8,
 } from "../encoding.js";
 import { hasReason } from "../errors.js";
 import type { IndexEntry } from "../generated/kvorumpb/v1/command.js";
+import type { ListResponse } from "../generated/kvorumpb/v1/kv.js";
 import { typeOf } from "../json.js";
 import {
   checkTransaction,
@@ -62,6 +62,9 @@ export { type FieldIndex, type Index, type IndexRange, type IndexValue, indexVal
 /** Matches a time in an index value, whether it was a Date or text. */
 const TIME = /\d{4}-?\d\d-?\d\dT\d\d/;
 
+/** If other keys have taken the room of records, the next read is so many times larger. */
+const GROWTH = 4;
+
 /** The catalog checks the fields and the types. */
 const INDEX = options({
   fields: () => {},
@@ -85,6 +88,8 @@ type PutOptions = OptionsOf<typeof PUT>;
 type Search = OptionsOf<typeof SEARCH> | string;
 type Wanted = IndexValue | IndexRange;
 type Found<T> = { id: string; value: T; revision: bigint };
+type Request = { reverse: boolean; pageSize: number; pageToken: string };
+type ReadIndex = (index: Selection & { index: string }) => Promise<ListResponse>;
 type Put = { key: Buffer; value: Buffer; indexEntries: IndexEntry[]; metadata?: Buffer };
 
 function ignoreChange(error: unknown): void {
@@ -243,33 +248,44 @@ export class Collection<T> {
 
   /**
    * Returns each record with a value or in a `range()` once, in the order of the index. Without
-   * `limit` and `cursor`, it returns all of them, or throws. Only the last page has an empty cursor.
+   * `limit` and `cursor`, it returns all of them. Only the last page has an empty cursor.
    */
   async find(name: string, wanted: Wanted, options?: Search) {
-    const { kv, page, isWhole } = this.pageOf(options);
-    const [found, selected] = await this.search(kv, name, wanted, page);
-    if (isWhole && found.nextPageToken) throw tooLong();
+    const { kv, page } = this.pageOf(options);
+    const [found, selected] = await this.search(kv, name, wanted, (index) =>
+      kv.listWhole({ index, ...page }),
+    );
     if (!page.pageToken) await this.checkFit(kv, name, wanted, selected, found.records);
     return { entries: found.records.map((one) => this.entry(one)), cursor: found.nextPageToken };
   }
 
   /** Returns all records or a page of them, like `find`, in the order of their keys. */
   async list(options?: Search) {
-    const { kv, page, isWhole } = this.pageOf(options);
-    const records = [];
-    for (;;) {
-      const found = await kv.list({ prefix: utf8(`${this.name}:`), ...page });
-      records.push(...found.records.filter((one) => isOwn(this.name, one)));
-      const cursor = (page.pageToken = found.nextPageToken);
-      const hasReachedBytes = cursor && found.records.length < page.pageSize;
-      if (isWhole && (hasReachedBytes || records.length > MAX_PAGE_RECORDS)) throw tooLong();
-      if (!(isWhole && cursor)) return { entries: records.map((one) => this.entry(one)), cursor };
+    const { kv, page } = this.pageOf(options);
+    const [prefix, limit] = [utf8(`${this.name}:`), page.pageSize];
+    const entries: Found<T>[] = [];
+    for (let found = await kv.listWhole({ prefix, ...page }); ;) {
+      const { records, nextPageToken: cursor } = found;
+      const own = records.filter((one) => isOwn(this.name, one));
+      const surplus = own[limit - entries.length];
+      if (surplus) {
+        page.pageSize = records.indexOf(surplus); // The cursor of this page would skip records.
+      } else {
+        for (const one of own) entries.push(this.entry(one));
+        if (!cursor || entries.length === limit) return { entries, cursor };
+        page.pageToken = cursor;
+        page.pageSize = Math.min(page.pageSize * GROWTH, MAX_PAGE_RECORDS);
+      }
+      found = await kv.list({ prefix, ...page });
     }
   }
 
   /** Yields all records, one page after the other. `timeoutMs` applies to each page. */
   scan(options?: OptionsOf<typeof SCAN>): AsyncGenerator<Found<T>, void>;
-  /** Yields what `find` returns. No record appears twice, even if the loop changes its field. */
+  /**
+   * Yields what `find` returns. A record that matches all the time appears exactly once. If a write
+   * moves it to a position that the scan has passed, it comes before the next page, out of order.
+   */
   scan(
     name: string,
     wanted: Wanted,
@@ -278,15 +294,34 @@ export class Collection<T> {
   async *scan(...given: any[]) {
     const [name, wanted] = given;
     const hasIndex = typeof name === "string" || given.length > 1;
-    const next = { ...SCAN(given[hasIndex ? 2 : 0]), limit: SCAN_PAGE_SIZE, cursor: "" };
-    const seen = new Set<string>();
+    const { reverse = false, ...limits } = SCAN(given[hasIndex ? 2 : 0]);
+    const page = { reverse, pageSize: SCAN_PAGE_SIZE, pageToken: "" };
+    if (hasIndex) return yield* this.scanIndex(name, wanted, page, limits);
     do {
-      const { entries, cursor } = await (hasIndex
-        ? this.find(name, wanted, next)
-        : this.list(next));
-      yield* entries.filter(({ id }) => !hasIndex || (!seen.has(id) && seen.add(id)));
-      next.cursor = cursor;
-    } while (next.cursor);
+      const found = await this.kv.list({ prefix: utf8(`${this.name}:`), ...page }, limits);
+      yield* found.records.filter((one) => isOwn(this.name, one)).map((one) => this.entry(one));
+      page.pageToken = found.nextPageToken;
+    } while (page.pageToken);
+  }
+
+  private async *scanIndex(name: string, wanted: Wanted, page: Request, limits: CallOptions) {
+    const seen = new Set<string>();
+    const isNew = ({ id }: Found<T>) => !seen.has(id) && seen.add(id);
+    let since = 0n;
+    do {
+      const kv = this.kv.within(limits);
+      // The records of one value are in the order of their keys, so they cannot move.
+      const [found, selected] = await this.search(kv, name, wanted, (index) =>
+        kv.list({ index: index.value ? index : { ...index, movedSince: since }, ...page }),
+      );
+      if (!page.pageToken) await this.checkFit(kv, name, wanted, selected, found.records);
+      for (const key of found.movedKeys) {
+        const { record } = await this.kv.within(limits).read({ key, revision: found.revision });
+        if (record) yield* [this.entry(record)].filter(isNew);
+      }
+      yield* found.records.map((one) => this.entry(one)).filter(isNew);
+      [page.pageToken, since] = [found.nextPageToken, found.revision];
+    } while (page.pageToken);
   }
 
   /** Counts all records. No values are transferred. */
@@ -297,7 +332,9 @@ export class Collection<T> {
     if (typeof given[0] === "string" || given.length > 1) {
       const fields = { pageSize: 1, keysOnly: true, count: true };
       const [name, wanted, kv] = [given[0], given[1], this.kv.within(given[2])];
-      const [found, selected] = await this.search(kv, name, wanted, fields);
+      const [found, selected] = await this.search(kv, name, wanted, (index) =>
+        kv.list({ index, ...fields }),
+      );
       await this.checkFit(kv, name, wanted, selected, found.records);
       return Number(found.count);
     }
@@ -317,7 +354,9 @@ export class Collection<T> {
     const { timeoutMs, signal, ...given } = SEARCH(
       typeof options === "string" ? { cursor: options } : options,
     );
-    return { kv: this.kv.within({ timeoutMs, signal }), ...paging(given) };
+    const { page, isWhole } = paging(given);
+    if (isWhole) page.pageSize = Infinity;
+    return { kv: this.kv.within({ timeoutMs, signal }), page };
   }
 
   private keyOf(id: string): Buffer {
@@ -411,7 +450,7 @@ export class Collection<T> {
   }
 
   /** Reads a page and the catalog in one call. Throws if the page may lack a record. */
-  private async search(kv: Kvorum, name: string, wanted: Wanted, options: { pageSize: number }) {
+  private async search(kv: Kvorum, name: string, wanted: Wanted, read: ReadIndex) {
     this.declaredIndex(name);
     checkSearch(wanted);
     const companionKey = catalogKey(this.name);
@@ -427,7 +466,7 @@ export class Collection<T> {
       const selection = { ...index, distinct: !index.value, companionKey };
       let page;
       try {
-        page = await kv.list({ index: selection, ...options });
+        page = await read(selection);
       } catch (error) {
         // A cursor can belong to the bounds of a newer version.
         const fresh = hasReason(error, "INVALID_PAGE_TOKEN") && (await this.readCatalog(kv));

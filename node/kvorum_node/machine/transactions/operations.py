@@ -10,6 +10,7 @@ Rules:
 from typing import Final, assert_never
 
 from kvorum import limits
+from kvorum._base.protocol.record_keys import collection_of
 from kvorum_node.machine.commands import UnknownInstruction
 from kvorum_node.machine.steps import Steps
 from kvorum_node.machine.transactions import leases, revisions
@@ -121,6 +122,8 @@ def _put(put: PutOperation, view: TransactionView, result: TransactionResult) ->
         leases.require_usable(lease, view)
     if put.keep_value or put.keep_lease:
         content, lease = _kept(put, current, view)
+    if current is not None and current.index_entries and not content.index_entries:
+        _refuse_record(put, current, view)
     if current is not None and put.keep_ttl:
         expire_time_ms, lease = current.expire_time_ms, lease or current.lease
     elif put.ttl_ms:
@@ -134,6 +137,25 @@ def _put(put: PutOperation, view: TransactionView, result: TransactionResult) ->
         index_entries=content.index_entries,
         lease=lease,
     )
+
+
+def _refuse_record(put: PutOperation, current: Record, view: TransactionView) -> None:
+    """Fail if a put that drops all index entries concerns a collection, and knows nothing of it."""
+    command, name = view.command, collection_of(put.key)
+    if not (command and command.guards_records) or put.drop_index_entries or name is None:
+        return
+    prefix, catalog = name + b":", b"collection:" + name
+    if (
+        any(entry.index.encode().startswith(prefix) for entry in current.index_entries[:])
+        and all(check.key != catalog for check in command.transaction.checks[:])
+        and view.read(catalog) is not None
+    ):
+        raise OperationFailed(
+            OperationError.RECORD_OF_COLLECTION,
+            f"{put.key[:100].decode(errors='backslashreplace')!a} is a record of a collection, and"
+            " a plain put would not maintain its indexes: write it with a Collection, which need"
+            " not declare them",
+        )
 
 
 def _kept(

@@ -85,6 +85,7 @@ class Command(_message.Message):
     SET_CATALOGUE_FIELD_NUMBER: _builtins.int
     WRITABLE_FIELD_NUMBER: _builtins.int
     SHORT_SEARCHES_FIELD_NUMBER: _builtins.int
+    GUARDS_RECORDS_FIELD_NUMBER: _builtins.int
     client_id: _builtins.int
     """As in Origin (kv.proto). A write with the client_id 0 is applied as often as it is in the
     log.
@@ -96,6 +97,8 @@ class Command(_message.Message):
     and the shorter search counts for their limits. A record that had already expired at the
     revision of such a check is no change. Feature level 8.
     """
+    guards_records: _builtins.bool
+    """A put can fail with RECORD_OF_COLLECTION. Feature level 9."""
     @_builtins.property
     def transaction(self) -> Global___Transaction: ...
     @_builtins.property
@@ -137,10 +140,11 @@ class Command(_message.Message):
         set_catalogue: Global___SetCatalogue | None = ...,
         writable: Global___Prefixes | None = ...,
         short_searches: _builtins.bool = ...,
+        guards_records: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "compaction", b"compaction", "register_client", b"register_client", "set_access", b"set_access", "set_catalogue", b"set_catalogue", "set_feature_level", b"set_feature_level", "sweep", b"sweep", "transaction", b"transaction", "verdict", b"verdict", "verification", b"verification", "writable", b"writable"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged", b"acknowledged", "client_id", b"client_id", "command", b"command", "compaction", b"compaction", "register_client", b"register_client", "sequence", b"sequence", "set_access", b"set_access", "set_catalogue", b"set_catalogue", "set_feature_level", b"set_feature_level", "short_searches", b"short_searches", "sweep", b"sweep", "transaction", b"transaction", "verdict", b"verdict", "verification", b"verification", "writable", b"writable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged", b"acknowledged", "client_id", b"client_id", "command", b"command", "compaction", b"compaction", "guards_records", b"guards_records", "register_client", b"register_client", "sequence", b"sequence", "set_access", b"set_access", "set_catalogue", b"set_catalogue", "set_feature_level", b"set_feature_level", "short_searches", b"short_searches", "sweep", b"sweep", "transaction", b"transaction", "verdict", b"verdict", "verification", b"verification", "writable", b"writable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["transaction", "register_client", "sweep", "compaction", "verification", "verdict", "set_access", "set_feature_level", "set_catalogue"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
@@ -663,6 +667,7 @@ class PutOperation(_message.Message):
     LEASE_FIELD_NUMBER: _builtins.int
     KEEP_VALUE_FIELD_NUMBER: _builtins.int
     KEEP_LEASE_FIELD_NUMBER: _builtins.int
+    DROP_INDEX_ENTRIES_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """1 byte to 8 KiB."""
     value: _builtins.bytes
@@ -687,6 +692,10 @@ class PutOperation(_message.Message):
     """
     keep_lease: _builtins.bool
     """Keep the lease, or fail with KEY_NOT_FOUND. `lease` must be 0. Feature level 6."""
+    drop_index_entries: _builtins.bool
+    """Do not fail with RECORD_OF_COLLECTION. Below feature level 9, the leader clears this field.
+    Versions up to 0.13.0 refuse it with INVALID_ARGUMENT.
+    """
     @_builtins.property
     def index_entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___IndexEntry]:
         """The places of the record in secondary indexes. Up to 64. Warning: the record loses the entries
@@ -706,10 +715,11 @@ class PutOperation(_message.Message):
         lease: _builtins.int = ...,
         keep_value: _builtins.bool = ...,
         keep_lease: _builtins.bool = ...,
+        drop_index_entries: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index_entries", b"index_entries", "keep_lease", b"keep_lease", "keep_ttl", b"keep_ttl", "keep_value", b"keep_value", "key", b"key", "lease", b"lease", "metadata", b"metadata", "return_previous", b"return_previous", "ttl_ms", b"ttl_ms", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["drop_index_entries", b"drop_index_entries", "index_entries", b"index_entries", "keep_lease", b"keep_lease", "keep_ttl", b"keep_ttl", "keep_value", b"keep_value", "key", b"key", "lease", b"lease", "metadata", b"metadata", "return_previous", b"return_previous", "ttl_ms", b"ttl_ms", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1768,6 +1778,12 @@ class OperationError(_message.Message):
         """A lease would have more than 10,000 keys. Clients get LIMIT_EXCEEDED."""
         LEASE_DENIED: OperationError._Reason.ValueType  # 17
         """The lease has a key that the user may not write. Clients get PERMISSION_DENIED."""
+        RECORD_OF_COLLECTION: OperationError._Reason.ValueType  # 18
+        """A put without index entries would drop those of a record of a collection: the key is NAME:ID
+        without a further colon, the record is in an index whose name begins with "NAME:", and the
+        catalog "collection:NAME" exists. A transaction that checks the catalog may do that, because
+        it has computed the entries. Clients get INVALID_ARGUMENT.
+        """
 
     class Reason(_Reason, metaclass=_ReasonEnumTypeWrapper): ...
     REASON_UNSPECIFIED: OperationError.Reason.ValueType  # 0
@@ -1813,6 +1829,12 @@ class OperationError(_message.Message):
     """A lease would have more than 10,000 keys. Clients get LIMIT_EXCEEDED."""
     LEASE_DENIED: OperationError.Reason.ValueType  # 17
     """The lease has a key that the user may not write. Clients get PERMISSION_DENIED."""
+    RECORD_OF_COLLECTION: OperationError.Reason.ValueType  # 18
+    """A put without index entries would drop those of a record of a collection: the key is NAME:ID
+    without a further colon, the record is in an index whose name begins with "NAME:", and the
+    catalog "collection:NAME" exists. A transaction that checks the catalog may do that, because
+    it has computed the entries. Clients get INVALID_ARGUMENT.
+    """
 
     REASON_FIELD_NUMBER: _builtins.int
     OPERATION_FIELD_NUMBER: _builtins.int

@@ -314,6 +314,7 @@ class IndexSelection(_message.Message):
     RANGE_FIELD_NUMBER: _builtins.int
     DISTINCT_FIELD_NUMBER: _builtins.int
     COMPANION_KEY_FIELD_NUMBER: _builtins.int
+    MOVED_SINCE_FIELD_NUMBER: _builtins.int
     index: _builtins.str
     """The name of the index."""
     value: _builtins.bytes
@@ -330,6 +331,12 @@ class IndexSelection(_message.Message):
     needs the permission to read the key. The error is RESULT_TOO_LARGE if the record is larger than
     4 MiB. Versions up to 0.12.0 refuse this field with INVALID_ARGUMENT.
     """
+    moved_since: _builtins.int
+    """For a scan that misses no record of a collection: the revision of the previous page, or 0 in the
+    first one. The response then has `moved_keys`. It needs a companion_key, whose partition is the
+    only one that is listed. The error is COMPACTED if the revision has left the history. Versions up
+    to 0.13.0 refuse this field with INVALID_ARGUMENT.
+    """
     @_builtins.property
     def range(self) -> _command_pb2.KeyRange:
         """Values from start (included) to end (excluded)."""
@@ -343,13 +350,19 @@ class IndexSelection(_message.Message):
         range: _command_pb2.KeyRange | None = ...,
         distinct: _builtins.bool = ...,
         companion_key: _builtins.bytes = ...,
+        moved_since: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["prefix", b"prefix", "range", b"range", "value", b"value", "values", b"values"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_moved_since", b"_moved_since", "moved_since", b"moved_since", "prefix", b"prefix", "range", b"range", "value", b"value", "values", b"values"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["companion_key", b"companion_key", "distinct", b"distinct", "index", b"index", "prefix", b"prefix", "range", b"range", "value", b"value", "values", b"values"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_moved_since", b"_moved_since", "companion_key", b"companion_key", "distinct", b"distinct", "index", b"index", "moved_since", b"moved_since", "prefix", b"prefix", "range", b"range", "value", b"value", "values", b"values"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__moved_since: _TypeAlias = _typing.Literal["moved_since"]  # noqa: Y015
+    _WhichOneofArgType__moved_since: _TypeAlias = _typing.Literal["_moved_since", b"_moved_since"]  # noqa: Y015
     _WhichOneofReturnType_values: _TypeAlias = _typing.Literal["value", "prefix", "range"]  # noqa: Y015
     _WhichOneofArgType_values: _TypeAlias = _typing.Literal["values", b"values"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__moved_since) -> _WhichOneofReturnType__moved_since | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_values) -> _WhichOneofReturnType_values | None: ...
 
 Global___IndexSelection: _TypeAlias = IndexSelection  # noqa: Y015
@@ -442,8 +455,7 @@ class ListRequest(_message.Message):
     @_builtins.property
     def witnesses(self) -> _containers.RepeatedCompositeFieldContainer[Global___IndexSelection]:
         """Only for a list by index: up to two selections of other indexes, which are read completely for
-        `has_gap`. Only their `index` and `values` apply. Versions up to 0.12.0 refuse this field with
-        INVALID_ARGUMENT.
+        `has_gap`. Only their `index` and `values` apply. Only clients of 0.13.0 send this field.
         """
 
     def __init__(
@@ -571,6 +583,7 @@ class ListResponse(_message.Message):
     SIZES_FIELD_NUMBER: _builtins.int
     COMPANION_FIELD_NUMBER: _builtins.int
     HAS_GAP_FIELD_NUMBER: _builtins.int
+    MOVED_KEYS_FIELD_NUMBER: _builtins.int
     next_page_token: _builtins.str
     """Empty if this is the last page."""
     revision: _builtins.int
@@ -615,6 +628,13 @@ class ListResponse(_message.Message):
         moment at which the partition of the key was listed.
         """
 
+    @_builtins.property
+    def moved_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """For a request with `moved_since`: the records whose first selected value was ahead of the page
+        token at that revision, and is behind it at the revision of this page. Only keys count that begin
+        like the name of the index, up to its first colon. The error is RESULT_TOO_LARGE above 2 MiB.
+        """
+
     def __init__(
         self,
         *,
@@ -630,10 +650,11 @@ class ListResponse(_message.Message):
         sizes: _abc.Iterable[Global___KeySize] | None = ...,
         companion: _command_pb2.Record | None = ...,
         has_gap: _builtins.bool = ...,
+        moved_keys: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_count", b"_count", "_newest_revision", b"_newest_revision", "companion", b"companion", "count", b"count", "newest_revision", b"newest_revision", "touches", b"touches"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_count", b"_count", "_newest_revision", b"_newest_revision", "companion", b"companion", "count", b"count", "has_gap", b"has_gap", "index_values", b"index_values", "log_time_ms", b"log_time_ms", "newest_revision", b"newest_revision", "next_page_token", b"next_page_token", "now_ms", b"now_ms", "records", b"records", "revision", b"revision", "sizes", b"sizes", "touches", b"touches"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_count", b"_count", "_newest_revision", b"_newest_revision", "companion", b"companion", "count", b"count", "has_gap", b"has_gap", "index_values", b"index_values", "log_time_ms", b"log_time_ms", "moved_keys", b"moved_keys", "newest_revision", b"newest_revision", "next_page_token", b"next_page_token", "now_ms", b"now_ms", "records", b"records", "revision", b"revision", "sizes", b"sizes", "touches", b"touches"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__count: _TypeAlias = _typing.Literal["count"]  # noqa: Y015
     _WhichOneofArgType__count: _TypeAlias = _typing.Literal["_count", b"_count"]  # noqa: Y015
@@ -694,6 +715,7 @@ class PutRequest(_message.Message):
     METADATA_FIELD_NUMBER: _builtins.int
     INDEX_ENTRIES_FIELD_NUMBER: _builtins.int
     KEEP_TTL_FIELD_NUMBER: _builtins.int
+    DROP_INDEX_ENTRIES_FIELD_NUMBER: _builtins.int
     ORIGIN_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     key: _builtins.bytes
@@ -701,6 +723,7 @@ class PutRequest(_message.Message):
     ttl_ms: _builtins.int
     metadata: _builtins.bytes
     keep_ttl: _builtins.bool
+    drop_index_entries: _builtins.bool
     @_builtins.property
     def index_entries(self) -> _containers.RepeatedCompositeFieldContainer[_command_pb2.IndexEntry]: ...
     @_builtins.property
@@ -715,11 +738,12 @@ class PutRequest(_message.Message):
         metadata: _builtins.bytes = ...,
         index_entries: _abc.Iterable[_command_pb2.IndexEntry] | None = ...,
         keep_ttl: _builtins.bool = ...,
+        drop_index_entries: _builtins.bool = ...,
         origin: Global___Origin | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["origin", b"origin"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index_entries", b"index_entries", "keep_ttl", b"keep_ttl", "key", b"key", "metadata", b"metadata", "namespace", b"namespace", "origin", b"origin", "ttl_ms", b"ttl_ms", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["drop_index_entries", b"drop_index_entries", "index_entries", b"index_entries", "keep_ttl", b"keep_ttl", "key", b"key", "metadata", b"metadata", "namespace", b"namespace", "origin", b"origin", "ttl_ms", b"ttl_ms", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
