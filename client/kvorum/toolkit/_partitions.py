@@ -139,6 +139,6 @@ class _PatternStore(KV):
     def _get_at_once(self, *arguments: Any) -> Entry[Any] | Declined | None:
         return super()._get_at_once(*arguments) if self._is_suitable else DECLINED
 
-    async def _send(self, call: Call, seconds: float) -> Reply:
+    async def _send(self, call: Call, seconds: float, *, is_guarded: bool = True) -> Reply:
         await self.check(seconds)
-        return await super()._send(call, seconds)
+        return await super()._send(call, seconds, is_guarded=is_guarded)
