@@ -23,10 +23,10 @@ def before_lists(kv: KV, action: Callable[[Call], Awaitable[object]]) -> None:
     """Run the action before each message of a list."""
     send = kv._send
 
-    async def sending(call: Call, seconds: float) -> Reply:
+    async def sending(call: Call, seconds: float, **options: Any) -> Reply:
         if call.HasField("list"):
             await action(call)
-        return await send(call, seconds)
+        return await send(call, seconds, **options)
 
     kv._send = sending  # type: ignore[method-assign]  # to write between two messages
 
@@ -45,19 +45,22 @@ class Model:
         self.state: State = {}
         self.states: dict[int, State] = {}
         self.turn = asyncio.Lock()
+        self.notes = Collection(kv, "note", indexes={"tag": Index("tag", type=str)})
+        """Has each record a second time, with its first value in the index."""
 
     async def write(self, _: object = None) -> None:
         async with self.turn:
             rng, atomic, state = self.rng, self.kv.atomic(), dict(self.state)
-            for key in rng.sample([f"k:{number:02}" for number in range(24)], 2):
+            for key in rng.sample([f"k{number:02}" for number in range(24)], 2):
                 if key in state and rng.random() < 0.3:
-                    atomic.delete(key)
+                    atomic.delete(key).delete(self.notes.key(key))
                     del state[key]
                     continue
                 size = rng.choice([1, 1, 100, self.largest // 8, self.largest // 3, self.largest])
                 state[key] = value, tags = rng.randbytes(1) * size, rng.sample("abcdef", 2)
                 entries = [IndexEntry("tag", tag) for tag in tags]
                 atomic.put(key, value, index_entries=entries, type="bytes")
+                await self.notes.put_to(atomic, key, {"tag": tags[0], "text": "a" * size})
             self.states[(await atomic.commit()).revision] = self.state = state
 
     def expected(self, revision: int, *, by_index: bool, distinct: bool, reverse: bool) -> Any:
@@ -76,7 +79,7 @@ class Model:
         rng = self.rng
         by_index, distinct, reverse = (rng.random() < 0.5 for _ in range(3))
         limit = rng.choice([None, 1, 5, 12, 100])
-        options: Any = {"index": "tag", "start": "b"} if by_index else {"prefix": "k:"}
+        options: Any = {"index": "tag", "start": "b"} if by_index else {"prefix": "k"}
         page = await self.kv.list(
             **options, distinct=distinct, reverse=reverse, limit=limit, count=True, type="bytes"
         )
@@ -88,10 +91,30 @@ class Model:
         assert is_same, (options, distinct, reverse, limit)
         assert (page.count, page.complete) == (len(rows), len(page) == len(rows))
 
-    async def compare_a_scan_and_a_transaction(self) -> None:
-        scanned = self.kv.scan("k:", revision=(revision := max(self.states)), type="bytes")
+    async def compare_a_search(self) -> None:
+        limit, reverse = self.rng.choice([None, 5, 100]), self.rng.random() < 0.5
+        page = await self.notes.find("tag", start="b", limit=limit, reverse=reverse)
+        async with self.turn:
+            state = self.states[page.revision]
+        rows = [(tags[0], key, len(value)) for key, (value, tags) in state.items()]
+        expected = sorted((row for row in rows if row[0] >= "b"), reverse=reverse)[:limit]
+        assert [(one.value["tag"], one.key, len(one.value["text"])) for one in page] == expected
+
+    async def compare_a_scan(self) -> None:
+        """It has each key that exists all the time, and only values that were written."""
+        began = max(self.states)
+        found = [one async for one in self.kv.scan("k", type="bytes")]
+        async with self.turn:
+            during = [state for revision, state in self.states.items() if revision >= began]
+        keys = [one.key for one in found]
+        assert keys == sorted(set(keys))
+        assert set(keys) >= set(during[0]).intersection(*during)
+        assert all(self.states[one.revision][one.key][0] == one.value for one in found)
+
+    async def compare_reads_at_a_revision(self) -> None:
+        scanned = self.kv.scan("k", revision=(revision := max(self.states)), type="bytes")
         found = {revision: [one async for one in scanned]}
-        page = await self.kv.transaction().run(lambda txn: txn.list("k:", type="bytes"))
+        page = await self.kv.transaction().run(lambda txn: txn.list("k", type="bytes"))
         async with self.turn:
             for at, entries in (*found.items(), (page.revision, page)):
                 rows = self.expected(at, by_index=False, distinct=False, reverse=False)
@@ -119,7 +142,9 @@ class Model:
         try:
             for _ in range(lists):
                 await self.compare_a_list()
-            await self.compare_a_scan_and_a_transaction()
+                await self.compare_a_search()
+            await self.compare_a_scan()
+            await self.compare_reads_at_a_revision()
         finally:
             writer.cancel()
 
@@ -128,12 +153,12 @@ class Model:
 @pytest.mark.usefixtures("small_messages")
 async def test_lists_agree_with_a_model_while_others_write(seed: int) -> None:
     async with kvorum.open("memory:") as kv:
-        await Model(kv, seed, 5 * limits.KIB).run(lists=30)
+        await Model(kv, seed, 5 * limits.KIB).run(lists=15)
 
 
 @pytest.mark.slow
 async def test_values_of_several_mib_agree_with_the_model(store: KV) -> None:
-    await Model(store, 1, 3 * limits.MIB).run(lists=6)
+    await Model(store, 1, 3 * limits.MIB).run(lists=3)
 
 
 @pytest.mark.usefixtures("small_messages")
