@@ -37,6 +37,7 @@ from kvorum_node.namespaces.router import Router
 from kvorum_node.namespaces.store import NamespaceMapStore
 from kvorum_node.peers.first_contacts import FirstContacts
 from kvorum_node.peers.inbound import Inbound
+from kvorum_node.peers.log_times import LogTimes
 from kvorum_node.peers.security import PeerSecurity
 from kvorum_node.peers.transport import Transport
 from kvorum_node.prefetch.prefetcher import Prefetcher
@@ -50,6 +51,7 @@ from kvorum_node.storage.checkpoint import Throttle
 from kvorum_node.storage.data_directory import Storage
 from kvorum_node.storage.engine import Engine
 from kvorum_node.storage.file_budget import FileBudget
+from kvorum_node.storage.memory_budget import MemoryBudget
 from kvorumpb.v1.raft_pb2 import PeerNotice
 
 logger = logging.getLogger("kvorum.node")
@@ -110,6 +112,7 @@ class Node:
         self._history_seconds = history_seconds
         self._verify_interval_seconds = verify_interval_seconds
         report = Report.of_this_version(max_feature_level)
+        self.log_times = LogTimes(lambda: self.driver.groups)
         self._transport = self._make_transport(peer_port, report)
         self._throttle = Throttle(snapshot_rate_bytes)
         self.space_monitor = self._make_space_monitor(bounds)
@@ -144,7 +147,11 @@ class Node:
             self.problems,
             directory=storage.path if storage.uses_fsync else None,
         )
-        self.max_connections = FileBudget.current().connections(len(self.replicas) - 1)
+        self.connection_files = FileBudget.current().connections(len(self.replicas) - 1)
+        """How many of the open files may be connections."""
+        memory = MemoryBudget(message_bytes=message_bytes)
+        fitting = memory.connections(has_tls=security is not None)
+        self.max_connections = min(self.connection_files, fitting)
         """How many connections of clients and peers the ports accept together."""
 
     def _open_groups(
@@ -322,6 +329,7 @@ class Node:
             unreachable=self._unreachable,
             must_stop=self._must_stop,
             notice=self._notice,
+            log_times=self.log_times,
             port=peer_port,
             stats=self.stats,
             security=self.security,

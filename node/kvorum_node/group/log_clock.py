@@ -13,6 +13,9 @@ applied. This clock tells the current log time:
   machine has not rebooted, the steady clock measures that time. Otherwise, the node's own wall
   clock does: a constant error of that clock has no effect, and downtime is included. If the wall
   clock has gone backwards, no time is added.
+- The wall clock may have changed during a reboot. Until a node leads or follows, it therefore
+  prefers the log time of any member whose clock is *measured*: it goes back to a leader, through
+  steady clocks alone (`adopt`). Nodes ask for these times whenever they connect to each other.
 
 Log time is never behind the last applied entry (`observe`). On the leader, it is not behind any
 entry of the log. A new or restored cluster starts with the wall clock of its first leader.
@@ -20,8 +23,9 @@ A new namespace starts with the log time of the default group (`begin_at`).
 
 Accuracy: a change of leader moves log time by no more than the latency of the fastest message from
 the old leader (some milliseconds) plus the difference between two steady clocks since then. A
-reboot adds the amount by which the wall clock was adjusted in the meantime. If the leader's wall
-clock is one minute off, log time follows it within 34 hours.
+reboot adds the amount by which the wall clock was adjusted in the meantime, unless a member with a
+measured clock answers. If the leader's wall clock is one minute off, log time follows it within 34
+hours.
 
 This module is deterministic: it receives the clocks as arguments. Times are milliseconds since the
 Unix epoch.
@@ -92,11 +96,14 @@ class LogClock:
         # would not count its downtime after such a kill, nor the age of a restored snapshot.
         self._logged_ms = logged_ms
         self._known = stored is not None
+        self.is_measured = stored is not None and bool(boot) and stored.boot == boot
+        """Whether the time goes back to a leader, without an estimate by the wall clock."""
+        self._has_restarted = stored is not None
         self._at_ns = steady_ns()
         now_ns = wall_ms() * _NS
         if stored is not None:
             passed_ns = now_ns - stored.wall_ms * _NS
-            if boot and stored.boot == boot:
+            if self.is_measured:
                 passed_ns = self._at_ns - stored.steady_ns
             now_ns = stored.log_time_ms * _NS + max(0, passed_ns)
         self._time_ns = max(now_ns, logged_ms * _NS)
@@ -120,7 +127,7 @@ class LogClock:
         time_ns = self._reached_ns(at_ns)
         if leads:
             if self._led_since_ms is None:
-                self._led_since_ms = time_ns // _NS
+                self._led_since_ms, self.is_measured = time_ns // _NS, True
             time_ns = self._slewed_ns(time_ns)
         self._time_ns, self._at_ns = time_ns, at_ns
         return time_ns // _NS
@@ -161,8 +168,14 @@ class LogClock:
             tolerance_ns = max(0, at_ns - self._heard_ns) // _TOLERANCE
             time_ns = max(time_ns, self._reached_ns(at_ns) - tolerance_ns)
         self._term, self._heard_ns = term, at_ns
-        self._known = True
+        self._known = self.is_measured = True
         self._time_ns, self._at_ns = time_ns, at_ns
+
+    def adopt(self, log_time_ms: int) -> None:
+        """Take the measured log time of another member, unless this clock is measured too."""
+        if not self.is_measured:
+            self._set(log_time_ms)
+            self.is_measured = True
 
     def reading(self) -> ClockReading | None:
         """The reading to store for the next start; None while only the wall clock is known."""
@@ -170,7 +183,8 @@ class LogClock:
             return None
         at_ns = self._steady_ns()
         log_time_ms, wall_ms = self._reached_ns(at_ns) // _NS, self._wall_ms()
-        if not self._boot:
+        if not self._boot or (self._has_restarted and not self.is_measured):
+            # With the boot, the next start would take this estimate for a measured time.
             return ClockReading(log_time_ms, wall_ms)
         return ClockReading(log_time_ms, wall_ms, at_ns, self._boot)
 

@@ -8,5 +8,6 @@ versions.py       refuses peers that are too old for a rolling upgrade
 wire.py           converts Raft messages to and from protobuf
 client.py         calls to other nodes outside of Raft: joining and verification
 security.py       how nodes connect to each other with TLS
+log_times.py      gives a node that has rebooted the log times of its peers
 round_trips.py    latency to each peer, measured with heartbeats
 """

@@ -50,6 +50,7 @@ from kvorum_node.group.snapshots.stream import (
 )
 from kvorum_node.peers import wire
 from kvorum_node.peers.flow_control import PeerWindow, SendWindow
+from kvorum_node.peers.log_times import LogTimes
 from kvorum_node.peers.round_trips import RoundTrips
 from kvorum_node.peers.security import PeerSecurity
 from kvorum_node.raft.messages import (
@@ -118,6 +119,7 @@ class Transport:
         unreachable: Callable[[NodeId], None],
         must_stop: Callable[[KvorumError], None],
         notice: Callable[[], raft_pb2.PeerNotice] = raft_pb2.PeerNotice,
+        log_times: LogTimes | None = None,
         port: int = 0,
         stats: Stats | None = None,
         security: PeerSecurity | None = None,
@@ -131,6 +133,7 @@ class Transport:
                 or with DataDirectoryLost for this node.
             notice: returns the status of this node, which is sent with heartbeats and their
                 replies, at most every _NOTICE_SECONDS.
+            log_times: gets the log times that this node lacks from its peers.
             port: the port on which every peer listens for peers; 0: the port of its address.
             security: the TLS settings; None: connections are not encrypted.
             report: the feature level of this node, which is sent to each peer.
@@ -141,6 +144,7 @@ class Transport:
         self._unreachable = unreachable
         self._must_stop = must_stop
         self._notice = notice
+        self._log_times = log_times or LogTimes()
         self._port = port
         self._security = security
         self._report = report
@@ -312,6 +316,7 @@ class Transport:
             cluster_id=self._identity.cluster_id,
             sender=self._node,
             recipient=peer,
+            wants_log_times=self._log_times.are_wanted,
             address=self._members.get(self._node, ""),
             directory_id=self._identity.directory_id,
             recipient_directory_id=self._known_peers.directory_of(peer),
@@ -363,6 +368,7 @@ class Transport:
                     partial(self._connect, for_uploads=entries),
                     self._hello,
                     self._notice,
+                    log_times=self._log_times,
                     stats=self._stats.peers[peer],
                     round_trips=self._round_trips[peer],
                     unreachable=self._unreachable,
@@ -383,6 +389,7 @@ class _Lane:
         hello: Callable[[NodeId], raft_pb2.PeerHello],
         notice: Callable[[], raft_pb2.PeerNotice],
         *,
+        log_times: LogTimes,
         stats: Peer,
         round_trips: RoundTrips,
         unreachable: Callable[[NodeId], None],
@@ -396,6 +403,7 @@ class _Lane:
         self._connect = connect
         self._hello = hello
         self._notice = notice
+        self._log_times = log_times
         self._next_notice = 0.0
         self._stats = stats
         self._round_trips = round_trips
@@ -545,6 +553,7 @@ class _Lane:
         # An error of this task would form a reference cycle, which keeps the channel alive.
         with suppress(grpc.aio.AioRpcError):
             while isinstance(window := await call.read(), PeerWindow):
+                self._log_times.adopt(window.log_times_ms)
                 self._window.renew(window)
                 self.flush()
 

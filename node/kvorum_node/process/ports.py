@@ -31,6 +31,7 @@ from kvorum_node.process.termination import GRACE_SECONDS
 from kvorum_node.services import access, cluster, health, kv, peers, watch
 from kvorum_node.services.arrival import Arrivals
 from kvorum_node.services.authentication import Authenticator
+from kvorum_node.services.connections import ClientConnections
 from kvorum_node.services.observer import Observer
 from kvorum_node.services.options import PEER_OPTIONS, PING_OPTIONS, SERVER_OPTIONS
 from kvorum_node.services.reflection import serve_reflection
@@ -94,9 +95,18 @@ class Ports:
         self._max_peers = node.max_connections // 8 if config.peer_port else 0
         self._max_clients = node.max_connections - self._max_peers
         """The limits on the connections at the peer port and at the main port."""
+        files = node.connection_files - self._max_peers
+        if is_optional:
+            files //= 3  # SharedPort needs three files for each connection.
+            self._max_clients = min(self._max_clients, files)
+        self._connections = ClientConnections(
+            str(node), self._max_clients, is_for_memory=self._max_clients < files
+        )
         count = 1 if is_optional else self._count_servers(self._max_clients)
         arrivals = Arrivals(node.admission.arrivals)
-        observer = Observer(node.stats, self._authenticator, arrivals, self._relay)
+        observer = Observer(
+            node.stats, self._authenticator, arrivals, self._relay, self._connections
+        )
         self._servers = [
             _make_server(observer, self._max_clients, sharing=count) for _ in range(count)
         ]
@@ -140,6 +150,7 @@ class Ports:
             claim.close()
         for port in self._shared:
             await port.stop()
+        await self._connections.close()
         await self._kv.close()
         await self._relay.close()
         self._audit.close()
@@ -174,7 +185,7 @@ class Ports:
                     server, "127.0.0.1:0", requires_certificate=requires_certificate
                 ),
                 plain_port=server.add_insecure_port("127.0.0.1:0"),
-                max_connections=connections // 3,
+                max_connections=connections,
                 relayed=self._relayed,
             )
             await shared.start(hosts, port)

@@ -2,6 +2,7 @@
 
 observer.py          authenticates callers and counts calls, for all services
 authentication.py    which callers may use which methods
+connections.py       refuses new clients if their connections have no room
 arrival.py           reads the requests of unary calls
 errors.py            ends calls with an error
 kv.py                reads and writes of clients: see unary.py and session.py

@@ -18,7 +18,8 @@ from kvorum._base.protocol.status import to_status
 from kvorum.errors import KvorumError
 from kvorum_node.budget import RETRY_DELAY_MS, Budget
 from kvorum_node.services.arrival import Arrivals
-from kvorum_node.services.authentication import METHODS, Authenticator, Level
+from kvorum_node.services.authentication import FORWARDED, METHODS, Authenticator, Level
+from kvorum_node.services.connections import LIMITED_METHODS, ClientConnections
 from kvorum_node.services.errors import Context, abort
 from kvorum_node.services.relay import Relay
 from kvorum_node.stats import Rpc, Stats, clock
@@ -42,6 +43,7 @@ class Observer(grpc.aio.ServerInterceptor):
         authenticator: Authenticator | None = None,
         arrivals: Arrivals | None = None,
         relay: Relay | None = None,
+        connections: ClientConnections | None = None,
     ) -> None:
         """Without an authenticator, everybody may call every method.
 
@@ -50,6 +52,7 @@ class Observer(grpc.aio.ServerInterceptor):
         Args:
             arrivals: reads the requests of unary calls, and limits their memory.
             relay: serves the RPCs for other members. Without it, this node answers them.
+            connections: refuses the calls for data of clients that have no room.
         """
         self._stats = stats
         self._authenticator = authenticator
@@ -60,6 +63,7 @@ class Observer(grpc.aio.ServerInterceptor):
             Budget(budget_bytes=0).arrivals, timeout_seconds=ANONYMOUS_SECONDS
         )
         self._relay = relay
+        self._connections = connections
         self._observed: dict[tuple[str, Relay | None], Handler] = {}
         """Wrapped handlers, by method path and the relay that they use."""
 
@@ -85,6 +89,7 @@ class Observer(grpc.aio.ServerInterceptor):
                 path,
                 self._authenticator,
                 self._anonymous_arrivals if is_anonymous else self._arrivals,
+                connections=self._connections if path in LIMITED_METHODS else None,
                 is_audited=relay is None,
             )
         return observed
@@ -97,6 +102,7 @@ def _observe(
     authenticator: Authenticator | None,
     arrivals: Arrivals,
     *,
+    connections: ClientConnections | None,
     is_audited: bool,
 ) -> Handler:
     """Wrap a handler so that it authenticates the caller, reads the request and counts the call.
@@ -116,11 +122,14 @@ def _observe(
     auditor = authenticator if is_audited else None
 
     async def begin(requests: Any, context: Context) -> Any:
+        peer = context.peer()  # After a wait, the RPC may have ended, and gRPC would crash.
         if authenticator is not None:
             await authenticator.admit(path, context)
-        if handler.request_streaming:
-            return requests
         try:
+            if connections and peer not in connections.admitted and not _is_forwarded(context):
+                await connections.admit(peer)
+            if handler.request_streaming:
+                return requests
             request = await arrivals.receive(context)
         except KvorumError as error:
             await abort(context, to_status(error, retry_delay_ms=RETRY_DELAY_MS))
@@ -143,6 +152,10 @@ def _observe(
         response_serializer=handler.response_serializer,
     )
     return observed
+
+
+def _is_forwarded(context: Context) -> bool:
+    return FORWARDED in dict(context.invocation_metadata() or ())
 
 
 class _Observation:

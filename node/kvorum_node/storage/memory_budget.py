@@ -9,6 +9,8 @@ groups share the budget of one engine.
                                interpreter, messages and values in progress, and the allocator
     budget for messages        a quarter of memory_bytes (budget.py)
     memory for watches         up to a third of memory_bytes, partly from that budget
+    connections                up to a third of memory_bytes, which includes the reserves for peers
+                               and administrators (services/connections.py)
 
     write buffer of an engine  1/12 of the memory for RocksDB, at most DEFAULT_WRITE_BUFFER_BYTES:
                                larger ones only make flushes longer
@@ -22,7 +24,7 @@ system, which uses free memory.
 from dataclasses import dataclass
 from typing import Final, Self
 
-from kvorum.limits import MIB
+from kvorum.limits import KIB, MIB
 from kvorum_node.budget import DEFAULT_BUDGET_BYTES
 
 MAX_WRITE_BUFFERS: Final = 4
@@ -35,6 +37,11 @@ PROCESS_BYTES: Final = 256 * MIB
 MIN_MEMORY_BYTES: Final = 384 * MIB
 """Leaves 64 MiB for RocksDB. With less, its write buffers would be so small that it flushes all the
 time."""
+
+CONNECTION_BYTES: Final = 56 * KIB
+TLS_CONNECTION_BYTES: Final = 100 * KIB
+"""The memory of an idle connection with a session, in gRPC and in Python. It was measured as 48 and
+85 KiB."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +64,11 @@ class MemoryBudget:
     log: EngineBudget = EngineBudget()
     state: EngineBudget = EngineBudget()
     message_bytes: int = DEFAULT_BUDGET_BYTES
+
+    def connections(self, *, has_tls: bool) -> int:
+        """How many connections of clients and peers fit."""
+        a_third = self.message_bytes * 4 // 3
+        return a_third // (TLS_CONNECTION_BYTES if has_tls else CONNECTION_BYTES)
 
     @classmethod
     def of(cls, memory_bytes: int) -> Self:

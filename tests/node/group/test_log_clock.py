@@ -178,6 +178,26 @@ def test_with_another_boot_id_the_wall_clock_measures_the_downtime(boot: str) ->
     assert machine.clock(stored, boot=boot).now_ms(leads=False) == NOW + HOUR
 
 
+@pytest.mark.parametrize("jump_ms", [-9 * HOUR, 9 * HOUR])
+def test_an_estimate_after_a_reboot_is_replaced_by_the_first_measured_time(jump_ms: int) -> None:
+    machine = Machine(jump_ms)
+    clock = machine.clock(ClockReading(NOW, NOW, 5, "a"), boot="b")
+    clock = machine.clock(clock.reading(), boot="b")  # A restart does not confirm the estimate.
+    clock.adopt(NOW + 7)
+    clock.adopt(NOW + HOUR)
+    assert clock.now_ms(leads=False) == NOW + 7
+    assert machine.clock(clock.reading(), boot="b").is_measured
+
+
+def test_a_node_that_has_led_or_followed_adopts_no_time() -> None:
+    leader, follower = (Machine().clock(ClockReading(NOW, NOW, 5, "a"), boot="b") for _ in "ab")
+    leader.now_ms(leads=True)
+    follower.follow(NOW, term=1)
+    for clock in (leader, follower):
+        clock.adopt(NOW - HOUR)
+        assert clock.now_ms(leads=False) == NOW
+
+
 def test_a_steady_clock_that_went_backwards_is_ignored() -> None:
     machine = Machine()
     stored = ClockReading(NOW, NOW, machine.steady_ns + 1_000_000, "a")

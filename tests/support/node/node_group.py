@@ -34,6 +34,7 @@ from kvorum_node.node import Node
 from kvorum_node.peers.transport import Transport
 from kvorum_node.raft.leader import Leader
 from kvorum_node.raft.types import DEFAULT_GROUP, NodeId
+from kvorum_node.replica import Environment
 from kvorum_node.requests.message import Answer
 from kvorum_node.services.cluster import ClusterService
 from kvorum_node.services.kv import KvService
@@ -81,6 +82,7 @@ class Member:
         self.report = HELD
         """What the node reports about its feature level after its next start."""
         self.placement = PlacementSettings()
+        self.environment = Environment()
         self._node: Node | None = None
         self._server: grpc.aio.Server | None = None
 
@@ -110,6 +112,7 @@ class Member:
                 timing=self._timing,
                 log_max_bytes=self._log_max_bytes,
                 placement=self.placement,
+                environment=self.environment,
             )
         self._server = grpc.aio.server(options=[*SERVER_OPTIONS, ("grpc.so_reuseport", 0)])
         self._kv = KvService(node)

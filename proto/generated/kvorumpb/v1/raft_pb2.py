@@ -26,7 +26,7 @@ from kvorumpb.v1 import cluster_pb2 as kvorumpb_dot_v1_dot_cluster__pb2
 from kvorumpb.v1 import namespace_pb2 as kvorumpb_dot_v1_dot_namespace__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16kvorumpb/v1/raft.proto\x12\x0bkvorumpb.v1\x1a\x19kvorumpb/v1/cluster.proto\x1a\x1bkvorumpb/v1/namespace.proto\"\x15\n\x13\x43onfirmEmptyRequest\"H\n\x14\x43onfirmEmptyResponse\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\x0f\n\x07\x66ounder\x18\x02 \x01(\t\x12\x0e\n\x06period\x18\x03 \x01(\x06\"\xda\x01\n\x0bPeerMessage\x12%\n\x05hello\x18\x01 \x01(\x0b\x32\x16.kvorumpb.v1.PeerHello\x12*\n\x08messages\x18\x02 \x03(\x0b\x32\x18.kvorumpb.v1.RaftMessage\x12\'\n\x06notice\x18\x03 \x01(\x0b\x32\x17.kvorumpb.v1.PeerNotice\x12\'\n\x06report\x18\x04 \x01(\x0b\x32\x17.kvorumpb.v1.NodeReport\x12\x0f\n\x07sent_us\x18\x05 \x01(\x03\x12\x15\n\rbegins_window\x18\x06 \x01(\x08\"$\n\x10PeerStreamClosed\x12\x10\n\x08messages\x18\x01 \x01(\r\"y\n\nPeerNotice\x12\"\n\x06\x61larms\x18\x01 \x03(\x0b\x32\x12.kvorumpb.v1.Alarm\x12\x13\n\x0blog_time_ms\x18\x02 \x01(\x03\x12\x10\n\x08\x63lock_us\x18\x03 \x01(\x03\x12\x0f\n\x07\x65\x63ho_us\x18\x04 \x01(\x03\x12\x0f\n\x07held_us\x18\x05 \x01(\x03\"\xda\x01\n\tPeerHello\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x0e\n\x06sender\x18\x02 \x01(\x04\x12\x11\n\trecipient\x18\x03 \x01(\x04\x12\x0f\n\x07\x61\x64\x64ress\x18\x04 \x01(\t\x12\x14\n\x0c\x64irectory_id\x18\x05 \x01(\t\x12\x1e\n\x16recipient_directory_id\x18\x06 \x01(\t\x12\x1f\n\x17supported_feature_level\x18\x07 \x01(\r\x12\x1d\n\x15\x61llowed_feature_level\x18\x08 \x01(\r\x12\x0f\n\x07version\x18\t \x01(\t\"\xc6\x04\n\x0bRaftMessage\x12\r\n\x05group\x18\x01 \x01(\x04\x12\x0e\n\x06sender\x18\x02 \x01(\x04\x12\x11\n\trecipient\x18\x03 \x01(\x04\x12\x0c\n\x04term\x18\x04 \x01(\x04\x12\x30\n\x0crequest_vote\x18\x05 \x01(\x0b\x32\x18.kvorumpb.v1.RequestVoteH\x00\x12;\n\x12request_vote_reply\x18\x06 \x01(\x0b\x32\x1d.kvorumpb.v1.RequestVoteReplyH\x00\x12\x34\n\x0e\x61ppend_entries\x18\x07 \x01(\x0b\x32\x1a.kvorumpb.v1.AppendEntriesH\x00\x12?\n\x14\x61ppend_entries_reply\x18\x08 \x01(\x0b\x32\x1f.kvorumpb.v1.AppendEntriesReplyH\x00\x12+\n\theartbeat\x18\t \x01(\x0b\x32\x16.kvorumpb.v1.HeartbeatH\x00\x12\x36\n\x0fheartbeat_reply\x18\n \x01(\x0b\x32\x1b.kvorumpb.v1.HeartbeatReplyH\x00\x12.\n\x0btimeout_now\x18\x0b \x01(\x0b\x32\x17.kvorumpb.v1.TimeoutNowH\x00\x12;\n\x12read_index_request\x18\x0c \x01(\x0b\x32\x1d.kvorumpb.v1.ReadIndexRequestH\x00\x12\x37\n\x10read_index_reply\x18\r \x01(\x0b\x32\x1b.kvorumpb.v1.ReadIndexReplyH\x00\x42\x06\n\x04\x62ody\"\x83\x01\n\x08LogEntry\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12(\n\x04kind\x18\x02 \x01(\x0e\x32\x1a.kvorumpb.v1.LogEntry.Kind\x12\x0c\n\x04\x64\x61ta\x18\x03 \x01(\x0c\"1\n\x04Kind\x12\x08\n\x04NOOP\x10\x00\x12\x0c\n\x08\x43OMMANDS\x10\x01\x12\x11\n\rCONFIGURATION\x10\x02\"S\n\x0bRequestVote\x12\x12\n\nlast_index\x18\x01 \x01(\x04\x12\x11\n\tlast_term\x18\x02 \x01(\x04\x12\x0b\n\x03pre\x18\x03 \x01(\x08\x12\x10\n\x08transfer\x18\x04 \x01(\x08\"0\n\x10RequestVoteReply\x12\x0f\n\x07granted\x18\x01 \x01(\x08\x12\x0b\n\x03pre\x18\x02 \x01(\x08\"v\n\rAppendEntries\x12\x16\n\x0eprevious_index\x18\x01 \x01(\x04\x12\x15\n\rprevious_term\x18\x02 \x01(\x04\x12&\n\x07\x65ntries\x18\x03 \x03(\x0b\x32\x15.kvorumpb.v1.LogEntry\x12\x0e\n\x06\x63ommit\x18\x04 \x01(\x04\"\\\n\x12\x41ppendEntriesReply\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x10\n\x08rejected\x18\x02 \x01(\x08\x12\x12\n\nhint_index\x18\x03 \x01(\x04\x12\x11\n\thint_term\x18\x04 \x01(\x04\"y\n\tHeartbeat\x12\x0e\n\x06\x63ommit\x18\x01 \x01(\x04\x12\x12\n\nread_round\x18\x02 \x01(\x04\x12\x11\n\tcommitted\x18\x03 \x01(\x04\x12\x0c\n\x04\x65\x63ho\x18\x04 \x01(\x04\x12\x15\n\ranswers_reads\x18\x05 \x01(\x08\x12\x10\n\x08is_quiet\x18\x06 \x01(\x08\"\x83\x01\n\x0eHeartbeatReply\x12\x12\n\nread_round\x18\x01 \x01(\x04\x12\r\n\x05\x63lock\x18\x02 \x01(\x04\x12\x17\n\x0f\x61\x63\x63\x65pts_batches\x18\x03 \x01(\x08\x12\x13\n\x0bhas_watches\x18\x04 \x01(\x08\x12\x14\n\x07\x61pplied\x18\x05 \x01(\x04H\x00\x88\x01\x01\x42\n\n\x08_applied\"\"\n\x10ReadIndexRequest\x12\x0e\n\x06number\x18\x01 \x01(\x06\"D\n\x0eReadIndexReply\x12\x0e\n\x06number\x18\x01 \x01(\x06\x12\r\n\x05index\x18\x02 \x01(\x04\x12\x13\n\x0blog_time_ms\x18\x03 \x01(\x03\"\x0c\n\nTimeoutNow\"u\n\x0fSnapshotMessage\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1b.kvorumpb.v1.SnapshotHeaderH\x00\x12+\n\x05\x63hunk\x18\x02 \x01(\x0b\x32\x1a.kvorumpb.v1.SnapshotChunkH\x00\x42\x06\n\x04part\"\xfe\x01\n\x0eSnapshotHeader\x12%\n\x05hello\x18\x01 \x01(\x0b\x32\x16.kvorumpb.v1.PeerHello\x12\r\n\x05group\x18\x02 \x01(\x04\x12\x0c\n\x04term\x18\x03 \x01(\x04\x12\x12\n\nlast_index\x18\x04 \x01(\x04\x12\x11\n\tlast_term\x18\x05 \x01(\x04\x12\x15\n\rconfiguration\x18\x06 \x01(\x0c\x12\x13\n\x0b\x66iles_bytes\x18\x07 \x01(\x04\x12\x0e\n\x06sender\x18\x08 \x01(\x04\x12\x11\n\trecipient\x18\t \x01(\x04\x12\x10\n\x08transfer\x18\n \x01(\x04\x12\x11\n\tcontinues\x18\x0b \x01(\x08\x12\r\n\x05polls\x18\x0c \x01(\x08\"=\n\rSnapshotChunk\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x12\x10\n\x08\x63hecksum\x18\x02 \x01(\r\x12\x0c\n\x04last\x18\x03 \x01(\x08\"w\n\x17InstallSnapshotResponse\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x13\n\x06offset\x18\x02 \x01(\x04H\x00\x88\x01\x01\x12-\n\x07reading\x18\x03 \x01(\x0b\x32\x1c.kvorumpb.v1.SnapshotReadingB\t\n\x07_offset\"/\n\x0fSnapshotReading\x12\r\n\x05steps\x18\x01 \x01(\x04\x12\r\n\x05share\x18\x02 \x01(\x01\x32\xa6\x01\n\x04Raft\x12\x45\n\x06Stream\x12\x18.kvorumpb.v1.PeerMessage\x1a\x1d.kvorumpb.v1.PeerStreamClosed(\x01\x30\x01\x12W\n\x0fInstallSnapshot\x12\x1c.kvorumpb.v1.SnapshotMessage\x1a$.kvorumpb.v1.InstallSnapshotResponse(\x01\x32`\n\tBootstrap\x12S\n\x0c\x43onfirmEmpty\x12 .kvorumpb.v1.ConfirmEmptyRequest\x1a!.kvorumpb.v1.ConfirmEmptyResponseB0\n\x0bkvorumpb.v1B\tRaftProtoP\x01Z\x14kvorumpb/v1;kvorumpbb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16kvorumpb/v1/raft.proto\x12\x0bkvorumpb.v1\x1a\x19kvorumpb/v1/cluster.proto\x1a\x1bkvorumpb/v1/namespace.proto\"\x15\n\x13\x43onfirmEmptyRequest\"H\n\x14\x43onfirmEmptyResponse\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\x0f\n\x07\x66ounder\x18\x02 \x01(\t\x12\x0e\n\x06period\x18\x03 \x01(\x06\"\xda\x01\n\x0bPeerMessage\x12%\n\x05hello\x18\x01 \x01(\x0b\x32\x16.kvorumpb.v1.PeerHello\x12*\n\x08messages\x18\x02 \x03(\x0b\x32\x18.kvorumpb.v1.RaftMessage\x12\'\n\x06notice\x18\x03 \x01(\x0b\x32\x17.kvorumpb.v1.PeerNotice\x12\'\n\x06report\x18\x04 \x01(\x0b\x32\x17.kvorumpb.v1.NodeReport\x12\x0f\n\x07sent_us\x18\x05 \x01(\x03\x12\x15\n\rbegins_window\x18\x06 \x01(\x08\"\x9c\x01\n\x10PeerStreamClosed\x12\x10\n\x08messages\x18\x01 \x01(\r\x12\x43\n\x0clog_times_ms\x18\x02 \x03(\x0b\x32-.kvorumpb.v1.PeerStreamClosed.LogTimesMsEntry\x1a\x31\n\x0fLogTimesMsEntry\x12\x0b\n\x03key\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\"y\n\nPeerNotice\x12\"\n\x06\x61larms\x18\x01 \x03(\x0b\x32\x12.kvorumpb.v1.Alarm\x12\x13\n\x0blog_time_ms\x18\x02 \x01(\x03\x12\x10\n\x08\x63lock_us\x18\x03 \x01(\x03\x12\x0f\n\x07\x65\x63ho_us\x18\x04 \x01(\x03\x12\x0f\n\x07held_us\x18\x05 \x01(\x03\"\xf3\x01\n\tPeerHello\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x0e\n\x06sender\x18\x02 \x01(\x04\x12\x11\n\trecipient\x18\x03 \x01(\x04\x12\x0f\n\x07\x61\x64\x64ress\x18\x04 \x01(\t\x12\x14\n\x0c\x64irectory_id\x18\x05 \x01(\t\x12\x1e\n\x16recipient_directory_id\x18\x06 \x01(\t\x12\x1f\n\x17supported_feature_level\x18\x07 \x01(\r\x12\x1d\n\x15\x61llowed_feature_level\x18\x08 \x01(\r\x12\x0f\n\x07version\x18\t \x01(\t\x12\x17\n\x0fwants_log_times\x18\n \x01(\x08\"\xc6\x04\n\x0bRaftMessage\x12\r\n\x05group\x18\x01 \x01(\x04\x12\x0e\n\x06sender\x18\x02 \x01(\x04\x12\x11\n\trecipient\x18\x03 \x01(\x04\x12\x0c\n\x04term\x18\x04 \x01(\x04\x12\x30\n\x0crequest_vote\x18\x05 \x01(\x0b\x32\x18.kvorumpb.v1.RequestVoteH\x00\x12;\n\x12request_vote_reply\x18\x06 \x01(\x0b\x32\x1d.kvorumpb.v1.RequestVoteReplyH\x00\x12\x34\n\x0e\x61ppend_entries\x18\x07 \x01(\x0b\x32\x1a.kvorumpb.v1.AppendEntriesH\x00\x12?\n\x14\x61ppend_entries_reply\x18\x08 \x01(\x0b\x32\x1f.kvorumpb.v1.AppendEntriesReplyH\x00\x12+\n\theartbeat\x18\t \x01(\x0b\x32\x16.kvorumpb.v1.HeartbeatH\x00\x12\x36\n\x0fheartbeat_reply\x18\n \x01(\x0b\x32\x1b.kvorumpb.v1.HeartbeatReplyH\x00\x12.\n\x0btimeout_now\x18\x0b \x01(\x0b\x32\x17.kvorumpb.v1.TimeoutNowH\x00\x12;\n\x12read_index_request\x18\x0c \x01(\x0b\x32\x1d.kvorumpb.v1.ReadIndexRequestH\x00\x12\x37\n\x10read_index_reply\x18\r \x01(\x0b\x32\x1b.kvorumpb.v1.ReadIndexReplyH\x00\x42\x06\n\x04\x62ody\"\x83\x01\n\x08LogEntry\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12(\n\x04kind\x18\x02 \x01(\x0e\x32\x1a.kvorumpb.v1.LogEntry.Kind\x12\x0c\n\x04\x64\x61ta\x18\x03 \x01(\x0c\"1\n\x04Kind\x12\x08\n\x04NOOP\x10\x00\x12\x0c\n\x08\x43OMMANDS\x10\x01\x12\x11\n\rCONFIGURATION\x10\x02\"S\n\x0bRequestVote\x12\x12\n\nlast_index\x18\x01 \x01(\x04\x12\x11\n\tlast_term\x18\x02 \x01(\x04\x12\x0b\n\x03pre\x18\x03 \x01(\x08\x12\x10\n\x08transfer\x18\x04 \x01(\x08\"0\n\x10RequestVoteReply\x12\x0f\n\x07granted\x18\x01 \x01(\x08\x12\x0b\n\x03pre\x18\x02 \x01(\x08\"v\n\rAppendEntries\x12\x16\n\x0eprevious_index\x18\x01 \x01(\x04\x12\x15\n\rprevious_term\x18\x02 \x01(\x04\x12&\n\x07\x65ntries\x18\x03 \x03(\x0b\x32\x15.kvorumpb.v1.LogEntry\x12\x0e\n\x06\x63ommit\x18\x04 \x01(\x04\"\\\n\x12\x41ppendEntriesReply\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x10\n\x08rejected\x18\x02 \x01(\x08\x12\x12\n\nhint_index\x18\x03 \x01(\x04\x12\x11\n\thint_term\x18\x04 \x01(\x04\"y\n\tHeartbeat\x12\x0e\n\x06\x63ommit\x18\x01 \x01(\x04\x12\x12\n\nread_round\x18\x02 \x01(\x04\x12\x11\n\tcommitted\x18\x03 \x01(\x04\x12\x0c\n\x04\x65\x63ho\x18\x04 \x01(\x04\x12\x15\n\ranswers_reads\x18\x05 \x01(\x08\x12\x10\n\x08is_quiet\x18\x06 \x01(\x08\"\x83\x01\n\x0eHeartbeatReply\x12\x12\n\nread_round\x18\x01 \x01(\x04\x12\r\n\x05\x63lock\x18\x02 \x01(\x04\x12\x17\n\x0f\x61\x63\x63\x65pts_batches\x18\x03 \x01(\x08\x12\x13\n\x0bhas_watches\x18\x04 \x01(\x08\x12\x14\n\x07\x61pplied\x18\x05 \x01(\x04H\x00\x88\x01\x01\x42\n\n\x08_applied\"\"\n\x10ReadIndexRequest\x12\x0e\n\x06number\x18\x01 \x01(\x06\"D\n\x0eReadIndexReply\x12\x0e\n\x06number\x18\x01 \x01(\x06\x12\r\n\x05index\x18\x02 \x01(\x04\x12\x13\n\x0blog_time_ms\x18\x03 \x01(\x03\"\x0c\n\nTimeoutNow\"u\n\x0fSnapshotMessage\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1b.kvorumpb.v1.SnapshotHeaderH\x00\x12+\n\x05\x63hunk\x18\x02 \x01(\x0b\x32\x1a.kvorumpb.v1.SnapshotChunkH\x00\x42\x06\n\x04part\"\xfe\x01\n\x0eSnapshotHeader\x12%\n\x05hello\x18\x01 \x01(\x0b\x32\x16.kvorumpb.v1.PeerHello\x12\r\n\x05group\x18\x02 \x01(\x04\x12\x0c\n\x04term\x18\x03 \x01(\x04\x12\x12\n\nlast_index\x18\x04 \x01(\x04\x12\x11\n\tlast_term\x18\x05 \x01(\x04\x12\x15\n\rconfiguration\x18\x06 \x01(\x0c\x12\x13\n\x0b\x66iles_bytes\x18\x07 \x01(\x04\x12\x0e\n\x06sender\x18\x08 \x01(\x04\x12\x11\n\trecipient\x18\t \x01(\x04\x12\x10\n\x08transfer\x18\n \x01(\x04\x12\x11\n\tcontinues\x18\x0b \x01(\x08\x12\r\n\x05polls\x18\x0c \x01(\x08\"=\n\rSnapshotChunk\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x12\x10\n\x08\x63hecksum\x18\x02 \x01(\r\x12\x0c\n\x04last\x18\x03 \x01(\x08\"w\n\x17InstallSnapshotResponse\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x13\n\x06offset\x18\x02 \x01(\x04H\x00\x88\x01\x01\x12-\n\x07reading\x18\x03 \x01(\x0b\x32\x1c.kvorumpb.v1.SnapshotReadingB\t\n\x07_offset\"/\n\x0fSnapshotReading\x12\r\n\x05steps\x18\x01 \x01(\x04\x12\r\n\x05share\x18\x02 \x01(\x01\x32\xa6\x01\n\x04Raft\x12\x45\n\x06Stream\x12\x18.kvorumpb.v1.PeerMessage\x1a\x1d.kvorumpb.v1.PeerStreamClosed(\x01\x30\x01\x12W\n\x0fInstallSnapshot\x12\x1c.kvorumpb.v1.SnapshotMessage\x1a$.kvorumpb.v1.InstallSnapshotResponse(\x01\x32`\n\tBootstrap\x12S\n\x0c\x43onfirmEmpty\x12 .kvorumpb.v1.ConfirmEmptyRequest\x1a!.kvorumpb.v1.ConfirmEmptyResponseB0\n\x0bkvorumpb.v1B\tRaftProtoP\x01Z\x14kvorumpb/v1;kvorumpbb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,54 +34,58 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'kvorumpb.v1.raft_pb2', _glo
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\013kvorumpb.v1B\tRaftProtoP\001Z\024kvorumpb/v1;kvorumpb'
+  _globals['_PEERSTREAMCLOSED_LOGTIMESMSENTRY']._loaded_options = None
+  _globals['_PEERSTREAMCLOSED_LOGTIMESMSENTRY']._serialized_options = b'8\001'
   _globals['_CONFIRMEMPTYREQUEST']._serialized_start=95
   _globals['_CONFIRMEMPTYREQUEST']._serialized_end=116
   _globals['_CONFIRMEMPTYRESPONSE']._serialized_start=118
   _globals['_CONFIRMEMPTYRESPONSE']._serialized_end=190
   _globals['_PEERMESSAGE']._serialized_start=193
   _globals['_PEERMESSAGE']._serialized_end=411
-  _globals['_PEERSTREAMCLOSED']._serialized_start=413
-  _globals['_PEERSTREAMCLOSED']._serialized_end=449
-  _globals['_PEERNOTICE']._serialized_start=451
-  _globals['_PEERNOTICE']._serialized_end=572
-  _globals['_PEERHELLO']._serialized_start=575
-  _globals['_PEERHELLO']._serialized_end=793
-  _globals['_RAFTMESSAGE']._serialized_start=796
-  _globals['_RAFTMESSAGE']._serialized_end=1378
-  _globals['_LOGENTRY']._serialized_start=1381
-  _globals['_LOGENTRY']._serialized_end=1512
-  _globals['_LOGENTRY_KIND']._serialized_start=1463
-  _globals['_LOGENTRY_KIND']._serialized_end=1512
-  _globals['_REQUESTVOTE']._serialized_start=1514
-  _globals['_REQUESTVOTE']._serialized_end=1597
-  _globals['_REQUESTVOTEREPLY']._serialized_start=1599
-  _globals['_REQUESTVOTEREPLY']._serialized_end=1647
-  _globals['_APPENDENTRIES']._serialized_start=1649
-  _globals['_APPENDENTRIES']._serialized_end=1767
-  _globals['_APPENDENTRIESREPLY']._serialized_start=1769
-  _globals['_APPENDENTRIESREPLY']._serialized_end=1861
-  _globals['_HEARTBEAT']._serialized_start=1863
-  _globals['_HEARTBEAT']._serialized_end=1984
-  _globals['_HEARTBEATREPLY']._serialized_start=1987
-  _globals['_HEARTBEATREPLY']._serialized_end=2118
-  _globals['_READINDEXREQUEST']._serialized_start=2120
-  _globals['_READINDEXREQUEST']._serialized_end=2154
-  _globals['_READINDEXREPLY']._serialized_start=2156
-  _globals['_READINDEXREPLY']._serialized_end=2224
-  _globals['_TIMEOUTNOW']._serialized_start=2226
-  _globals['_TIMEOUTNOW']._serialized_end=2238
-  _globals['_SNAPSHOTMESSAGE']._serialized_start=2240
-  _globals['_SNAPSHOTMESSAGE']._serialized_end=2357
-  _globals['_SNAPSHOTHEADER']._serialized_start=2360
-  _globals['_SNAPSHOTHEADER']._serialized_end=2614
-  _globals['_SNAPSHOTCHUNK']._serialized_start=2616
-  _globals['_SNAPSHOTCHUNK']._serialized_end=2677
-  _globals['_INSTALLSNAPSHOTRESPONSE']._serialized_start=2679
-  _globals['_INSTALLSNAPSHOTRESPONSE']._serialized_end=2798
-  _globals['_SNAPSHOTREADING']._serialized_start=2800
-  _globals['_SNAPSHOTREADING']._serialized_end=2847
-  _globals['_RAFT']._serialized_start=2850
-  _globals['_RAFT']._serialized_end=3016
-  _globals['_BOOTSTRAP']._serialized_start=3018
-  _globals['_BOOTSTRAP']._serialized_end=3114
+  _globals['_PEERSTREAMCLOSED']._serialized_start=414
+  _globals['_PEERSTREAMCLOSED']._serialized_end=570
+  _globals['_PEERSTREAMCLOSED_LOGTIMESMSENTRY']._serialized_start=521
+  _globals['_PEERSTREAMCLOSED_LOGTIMESMSENTRY']._serialized_end=570
+  _globals['_PEERNOTICE']._serialized_start=572
+  _globals['_PEERNOTICE']._serialized_end=693
+  _globals['_PEERHELLO']._serialized_start=696
+  _globals['_PEERHELLO']._serialized_end=939
+  _globals['_RAFTMESSAGE']._serialized_start=942
+  _globals['_RAFTMESSAGE']._serialized_end=1524
+  _globals['_LOGENTRY']._serialized_start=1527
+  _globals['_LOGENTRY']._serialized_end=1658
+  _globals['_LOGENTRY_KIND']._serialized_start=1609
+  _globals['_LOGENTRY_KIND']._serialized_end=1658
+  _globals['_REQUESTVOTE']._serialized_start=1660
+  _globals['_REQUESTVOTE']._serialized_end=1743
+  _globals['_REQUESTVOTEREPLY']._serialized_start=1745
+  _globals['_REQUESTVOTEREPLY']._serialized_end=1793
+  _globals['_APPENDENTRIES']._serialized_start=1795
+  _globals['_APPENDENTRIES']._serialized_end=1913
+  _globals['_APPENDENTRIESREPLY']._serialized_start=1915
+  _globals['_APPENDENTRIESREPLY']._serialized_end=2007
+  _globals['_HEARTBEAT']._serialized_start=2009
+  _globals['_HEARTBEAT']._serialized_end=2130
+  _globals['_HEARTBEATREPLY']._serialized_start=2133
+  _globals['_HEARTBEATREPLY']._serialized_end=2264
+  _globals['_READINDEXREQUEST']._serialized_start=2266
+  _globals['_READINDEXREQUEST']._serialized_end=2300
+  _globals['_READINDEXREPLY']._serialized_start=2302
+  _globals['_READINDEXREPLY']._serialized_end=2370
+  _globals['_TIMEOUTNOW']._serialized_start=2372
+  _globals['_TIMEOUTNOW']._serialized_end=2384
+  _globals['_SNAPSHOTMESSAGE']._serialized_start=2386
+  _globals['_SNAPSHOTMESSAGE']._serialized_end=2503
+  _globals['_SNAPSHOTHEADER']._serialized_start=2506
+  _globals['_SNAPSHOTHEADER']._serialized_end=2760
+  _globals['_SNAPSHOTCHUNK']._serialized_start=2762
+  _globals['_SNAPSHOTCHUNK']._serialized_end=2823
+  _globals['_INSTALLSNAPSHOTRESPONSE']._serialized_start=2825
+  _globals['_INSTALLSNAPSHOTRESPONSE']._serialized_end=2944
+  _globals['_SNAPSHOTREADING']._serialized_start=2946
+  _globals['_SNAPSHOTREADING']._serialized_end=2993
+  _globals['_RAFT']._serialized_start=2996
+  _globals['_RAFT']._serialized_end=3162
+  _globals['_BOOTSTRAP']._serialized_start=3164
+  _globals['_BOOTSTRAP']._serialized_end=3260
 # @@protoc_insertion_point(module_scope)

@@ -118,17 +118,45 @@ class PeerStreamClosed(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class LogTimesMsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     MESSAGES_FIELD_NUMBER: _builtins.int
+    LOG_TIMES_MS_FIELD_NUMBER: _builtins.int
     messages: _builtins.int
     """How many PeerMessages the caller should write at most until the next window. 0: no limit."""
+    @_builtins.property
+    def log_times_ms(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """Only in the answer to `wants_log_times`: the present log times, by group. A group is missing if
+        the node has only estimated its time, as after a reboot.
+        """
+
     def __init__(
         self,
         *,
         messages: _builtins.int = ...,
+        log_times_ms: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["messages", b"messages"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["log_times_ms", b"log_times_ms", "messages", b"messages"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -194,6 +222,7 @@ class PeerHello(_message.Message):
     SUPPORTED_FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     ALLOWED_FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
+    WANTS_LOG_TIMES_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     sender: _builtins.int
     recipient: _builtins.int
@@ -214,6 +243,10 @@ class PeerHello(_message.Message):
     allowed_feature_level: _builtins.int
     version: _builtins.str
     """The version of the sender. If it is empty, the recipient takes it from the sender's status."""
+    wants_log_times: _builtins.bool
+    """The sender has only estimated the log time of a group. The recipient responds at once with a
+    window that has `log_times_ms`.
+    """
     def __init__(
         self,
         *,
@@ -226,10 +259,11 @@ class PeerHello(_message.Message):
         supported_feature_level: _builtins.int = ...,
         allowed_feature_level: _builtins.int = ...,
         version: _builtins.str = ...,
+        wants_log_times: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "allowed_feature_level", b"allowed_feature_level", "cluster_id", b"cluster_id", "directory_id", b"directory_id", "recipient", b"recipient", "recipient_directory_id", b"recipient_directory_id", "sender", b"sender", "supported_feature_level", b"supported_feature_level", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "allowed_feature_level", b"allowed_feature_level", "cluster_id", b"cluster_id", "directory_id", b"directory_id", "recipient", b"recipient", "recipient_directory_id", b"recipient_directory_id", "sender", b"sender", "supported_feature_level", b"supported_feature_level", "version", b"version", "wants_log_times", b"wants_log_times"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

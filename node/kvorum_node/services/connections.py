@@ -1,0 +1,167 @@
+"""Refuses new clients before their connections use up the limit of the port.
+
+gRPC closes the connections above the limit of a port without a reason, whoever opens them. Only
+seven eighths of that limit may therefore use the data. The rest remains for peers, probes and
+administrative calls, and for telling further clients why they are refused.
+
+Rules:
+
+- A connection is admitted at its first call for data, and stays admitted until it ends.
+- gRPC does not report the end of a connection. When the limit is reached, a new client waits for a
+  *review*, which asks the system for the open connections. The wait also slows down its retries.
+- A review closes the connections of refused clients that have given up, because gRPC cannot.
+"""
+
+import asyncio
+import ipaddress
+import logging
+import math
+import os
+import socket
+from contextlib import ExitStack, suppress
+from typing import Final
+from urllib.parse import unquote
+
+import psutil
+
+from kvorum.errors import Overloaded
+from kvorum_node.background import cancel_tasks
+
+REVIEW_SECONDS: Final = 1.0
+"""The pause after a review that has found no room."""
+_WARNING_SECONDS: Final = 60.0
+
+LIMITED_METHODS: Final = frozenset(
+    {
+        "/kvorumpb.v1.KV/Delete",
+        "/kvorumpb.v1.KV/Get",
+        "/kvorumpb.v1.KV/List",
+        "/kvorumpb.v1.KV/Put",
+        "/kvorumpb.v1.KV/RegisterClient",
+        "/kvorumpb.v1.KV/Session",
+        "/kvorumpb.v1.KV/Txn",
+        "/kvorumpb.v1.Watch/Watch",
+    }
+)
+
+type _Remote = tuple[str, int]
+"""The IP address and the port of a client."""
+
+logger = logging.getLogger("kvorum.node")
+
+
+class ClientConnections:
+    """The connections at the port for clients, by `ServicerContext.peer`."""
+
+    def __init__(self, node: str, port_limit: int, *, is_for_memory: bool) -> None:
+        """`is_for_memory` says whether `memory_bytes` or the open files determine `port_limit`."""
+        self.admitted: Final[set[str]] = set()
+        """It includes the connections that have ended since the last review."""
+        self._node = node
+        self._maximum = port_limit - port_limit // 8
+        self._is_for_memory = is_for_memory
+        self._waiting: dict[str, asyncio.Future[None]] = {}
+        self._refused: set[str] = set()
+        self._reviewing: asyncio.Task[None] | None = None
+        self._warned_at = -math.inf
+
+    async def admit(self, peer: str) -> None:
+        """Admit a connection. Raises Overloaded if there is no room."""
+        if peer not in self.admitted and not self._take_room(peer):
+            if peer not in self._waiting:
+                self._waiting[peer] = asyncio.get_running_loop().create_future()
+            if self._reviewing is None or self._reviewing.done():
+                self._reviewing = asyncio.create_task(self._review_while_full(), name="connections")
+            await asyncio.shield(self._waiting[peer])
+        if peer not in self.admitted:
+            raise self._overloaded()
+
+    async def close(self) -> None:
+        if self._reviewing is not None:
+            await cancel_tasks(self._reviewing)
+
+    def _take_room(self, peer: str) -> bool:
+        if len(self.admitted) >= self._maximum:
+            return False
+        self.admitted.add(peer)
+        self._refused.discard(peer)
+        return True
+
+    async def _review_while_full(self) -> None:
+        while self._waiting or self._refused:
+            await self._review()
+            if self._refused:
+                await asyncio.sleep(REVIEW_SECONDS)
+
+    async def _review(self) -> None:
+        known = tuple(self.admitted | self._refused)
+        try:
+            descriptors = await asyncio.to_thread(_find_open, known)
+        except (OSError, psutil.Error) as error:  # gRPC still enforces the limit of the port
+            logger.warning("%s cannot list its connections: %s", self._node, error)
+            descriptors = {}
+        self.admitted.difference_update(peer for peer in known if peer not in descriptors)
+        waiting, self._waiting = self._waiting, {}
+        for peer in self._refused - waiting.keys():
+            if peer in descriptors:
+                _shut_down(descriptors[peer], peer)
+        self._refused = set()
+        for peer, reviewed in waiting.items():
+            if peer not in self.admitted and not self._take_room(peer):
+                self._refused.add(peer)
+            reviewed.set_result(None)
+        now = asyncio.get_running_loop().time()
+        if self._refused and now >= self._warned_at + _WARNING_SECONDS:
+            self._warned_at = now
+            logger.warning("%s", self._overloaded())
+
+    def _overloaded(self) -> Overloaded:
+        limit = "the setting memory_bytes" if self._is_for_memory else "the limit on open files"
+        return Overloaded(
+            f"{self._node} refuses new clients, because it has {self._maximum:,} connections of"
+            f" clients: open one store for each process and close the others, or raise {limit} of"
+            " the nodes",
+            limit="memory_bytes" if self._is_for_memory else "open_files",
+            maximum=self._maximum,
+        )
+
+
+def _find_open(peers: tuple[str, ...]) -> dict[str, int]:
+    """Return the file descriptors of the connections that are still open."""
+    found = {
+        _normalized(*connection.raddr): connection.fd
+        for connection in psutil.Process().net_connections("tcp")
+        if connection.raddr
+    }
+    # gRPC has no address for a connection that has ended before its call was accepted.
+    remotes = {peer: _remote_of(peer) for peer in peers if peer.startswith("ipv")}
+    return {peer: found[remote] for peer, remote in remotes.items() if remote in found}
+
+
+def _shut_down(descriptor: int, peer: str) -> None:
+    """End a connection of gRPC, which then closes its descriptor. Windows has no descriptors."""
+    if descriptor < 0:
+        return
+    # The descriptor may have been reused since it was found. A duplicate cannot change again.
+    with suppress(OSError), ExitStack() as stack:
+        duplicate = os.dup(descriptor)
+        stack.callback(os.close, duplicate)
+        connection = socket.socket(fileno=duplicate)
+        stack.callback(connection.detach)
+        is_ip = connection.family in (socket.AF_INET, socket.AF_INET6)
+        if is_ip and _normalized(*connection.getpeername()[:2]) == _remote_of(peer):
+            connection.shutdown(socket.SHUT_RDWR)
+
+
+def _remote_of(peer: str) -> _Remote:
+    """Parse `ipv4:10.0.0.1:5` or `ipv6:%5B::1%5D:5`."""
+    host, _, port = unquote(peer.partition(":")[2]).rpartition(":")
+    return _normalized(host.strip("[]"), int(port))
+
+
+def _normalized(host: str, port: int) -> _Remote:
+    """The system shows an IPv4 client of an IPv6 socket with a mapped address."""
+    if ":" not in host:
+        return host, port
+    address = ipaddress.IPv6Address(host.partition("%")[0])
+    return str(address.ipv4_mapped or address), port
