@@ -148,6 +148,12 @@ class NodeConfig(BaseModel):
     bootstrap_reset_clock: Switch = False
     """With --bootstrap-snapshot: move a wrong log time to the real time."""
 
+    creation_permit: Annotated[str, Metavar("name")] = ""
+    """With --bootstrap-nodes: create a cluster only if this name resolves.
+
+    It is a host name that exists only during the installation. Nodes that lose all their data later
+    then wait for a restore. A start from `bootstrap_snapshot` needs no permit."""
+
     cluster_name: str = Field(default="kvorum", min_length=1)
     """Distinguishes clusters that begin with the same members.
 
@@ -211,11 +217,11 @@ class NodeConfig(BaseModel):
     clients, because they use most of the bandwidth of the network or the disk."""
 
     memory_bytes: Bytes = Field(default=0, ge=0)
-    """The memory limit of the process. It determines the cache sizes.
+    """The memory limit of the process. It sizes caches and connections.
 
     In a container, use the limit of the container. The minimum is 384 MiB, and 0 means 1 GiB. If
     the value is above the real limit, the system may kill the node. With smaller values, more reads
-    need the disk (docs/operations/configuration.md#memory)."""
+    need the disk, and fewer clients can connect (docs/operations/configuration.md#memory)."""
 
     verify_interval_seconds: Seconds = Field(default=86_400.0, ge=0, le=366 * 86_400.0)
     """How often members compare their data. 0 is never.
@@ -446,6 +452,8 @@ class NodeConfig(BaseModel):
             )
         if not self.bootstrap_nodes and (self.bootstrap_access_control or self.bootstrap_snapshot):
             raise ValueError("bootstrap_access_control and bootstrap_snapshot need bootstrap_nodes")
+        if self.creation_permit and not self.bootstrap_nodes:
+            raise ValueError("creation_permit needs bootstrap_nodes")
         if not self.bootstrap_snapshot and (
             self.bootstrap_first_revision or self.bootstrap_reset_clock
         ):

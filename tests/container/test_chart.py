@@ -105,11 +105,13 @@ def test_a_token_that_was_revoked_before_the_upgrade_stays_revoked(
     assert not application.accepts(REVOKED)
 
 
-def test_only_new_volumes_must_spread_or_can_restore(plane: ControlPlane) -> None:
-    """The volumes of the release are from a chart that did not enforce the spread."""
+def test_only_new_volumes_can_restore_or_begin_an_empty_cluster(plane: ControlPlane) -> None:
     other = f"helm install other {CHART} --values values.yaml --dry-run=server"
-    assert "nodeTaintsPolicy" in plane.must(other)
-    assert "nodeTaintsPolicy" not in plane.must("helm get manifest kvorum")
+    new, upgraded = plane.must(other), plane.must("helm get manifest kvorum")
+    assert "nodeTaintsPolicy" in new
+    assert "nodeTaintsPolicy" in upgraded
+    assert "name: other-kvorum-permit-" in new
+    assert "name: kvorum-permit-" not in upgraded
     restore = "--set restore.file=a,restore.claim=b"
     plane.must(f"{other} {restore}")
     for command in ("upgrade kvorum", "install other --set fullnameOverride=kvorum"):

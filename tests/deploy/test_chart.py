@@ -103,7 +103,9 @@ def test_the_chart_agrees_with_the_overlay_prod() -> None:
     def settings(objects: list[Object]) -> Object:
         [container] = node_pod(objects)["containers"]
         config = node_settings(started(objects, container, pod="kvorum-0", namespace="kvorum"))
-        return config.model_dump(exclude={"bootstrap_nodes", "bootstrap_access_control"})
+        return config.model_dump(
+            exclude={"bootstrap_nodes", "bootstrap_access_control", "creation_permit"}
+        )
 
     assert settings(chart) == settings(prod)
 
@@ -138,6 +140,29 @@ def test_the_output_is_the_same_each_time(tls: Object) -> None:
 def test_a_changed_job_has_another_name() -> None:
     """Kubernetes would refuse the change, or would not run the Job again."""
     assert not job_names(ALL_FEATURES) & job_names(ALL_FEATURES | {"image": {"tag": "next"}})
+
+
+@pytest.mark.parametrize(
+    ("values", "permits"),
+    [
+        ({}, True),
+        ({"newCluster": None}, True),
+        ({"newCluster": False}, False),
+        ({"newCluster": True, "restore": {"file": "a", "claim": "b"}}, False),
+    ],
+)
+def test_only_the_job_permits_an_empty_cluster(values: Object, *, permits: bool) -> None:
+    objects = render_chart(values)
+    [container] = node_pod(objects)["containers"]
+    config = node_settings(started(objects, container, pod="kvorum-0", namespace="kvorum"))
+    assert config.creation_permit == "kvorum-permit.kvorum.svc"
+    selector = find(objects, "Service", "kvorum-permit")["spec"]["selector"]
+    selected = [
+        pod for _, about, pod in pod_specs(objects) if selector.items() <= about["labels"].items()
+    ]
+    assert [pod["containers"][0]["args"] for pod in selected] == permits * [
+        ["kvorum-ready.kvorum.svc"]
+    ]
 
 
 def test_argo_cd_needs_no_pruning_and_only_issuers_come_first() -> None:

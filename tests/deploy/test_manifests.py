@@ -95,7 +95,8 @@ def test_the_previous_image_accepts_the_settings_of_the_pod(tmp_path: Path) -> N
     objects = render(KUBERNETES / "base")
     start = started(objects, nodes(objects)[2], pod="kvorum-0")
     command = [python, "-P", "-m", "kvorum", *start.command[1:], "--check-config"]
-    subprocess.run(command, env=start.environment, check=True)
+    # The base has no TLS, so an overlay would set this variable.
+    subprocess.run(command, env=start.environment | {"KVORUM_INSECURE": "on"}, check=True)
 
 
 def test_kubernetes_stops_nodes_carefully(objects: list[Object]) -> None:

@@ -223,7 +223,7 @@ class Pod:
             for item in objects
         }
         volumes = {}
-        for volume in self._spec["volumes"]:
+        for volume in self._spec.get("volumes", ()):
             if claim := volume.get("persistentVolumeClaim", {}).get("claimName"):
                 if ("PersistentVolumeClaim", claim) not in data:
                     return False
@@ -234,7 +234,7 @@ class Pod:
                 volumes[volume["name"]] = self._write_files(volume, data)
         mounts = [
             Mount(volumes[mount["name"]], mount["mountPath"], mount.get("readOnly", False))
-            for mount in self._container["volumeMounts"]
+            for mount in self._container.get("volumeMounts", ())
         ]
         root, hosts = self._folder / self._uid, self._folder / "hosts"
         self._sandbox = sandbox(root, self._network, hosts, mounts)

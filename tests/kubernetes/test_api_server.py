@@ -11,6 +11,7 @@ import yaml
 from tests.kubernetes.control_plane import ZONE, ControlPlane, control_plane, machines
 from tests.support.deploy.manifests import (
     ALL_FEATURES,
+    CHART,
     KUBERNETES,
     OVERLAYS,
     Object,
@@ -77,6 +78,43 @@ def test_a_mistake_is_refused(plane: ControlPlane, change: Object, told: str) ->
     ran = apply(plane, [stateful_set])
     assert ran.returncode != 0
     assert told in ran.stderr
+
+
+def test_only_an_installation_permits_an_empty_cluster(plane: ControlPlane) -> None:
+    """No controller runs, so no node is ever ready, as after the loss of all volumes."""
+
+    def running_permits(options: str = "") -> list[str]:
+        release = f"kvorum {CHART} --namespace permits --create-namespace --no-hooks"
+        plane.must(f"helm upgrade --install {release} {options}")
+        selector = "labelSelector=app.kubernetes.io/component=permit"
+        jobs = plane.get(f"/apis/batch/v1/namespaces/permits/jobs?{selector}")["items"]
+        return [job["metadata"]["name"] for job in jobs if "succeeded" not in job["status"]]
+
+    def finish(job: str) -> None:
+        patch = json.dumps({"status": {"succeeded": 1}})
+        plane.must(f"kubectl patch -n permits job/{job} --subresource status --patch '{patch}'")
+
+    [first] = running_permits("--set image.tag=typo")
+    [second] = running_permits()
+    assert first != second
+    finish(second)
+    assert running_permits("--set image.tag=next") == []
+    [explicit] = running_permits("--set newCluster=true")
+    finish(explicit)
+    assert running_permits("--reset-values") == []
+
+
+def test_older_volumes_need_not_spread(plane: ControlPlane) -> None:
+    """They cannot move, so their pods could stay Pending."""
+    template = f"helm template kvorum {CHART} --namespace older --dry-run=server"
+    plane.must("kubectl create namespace older")
+    assert "nodeTaintsPolicy" in plane.must(template)
+    [claim] = find(render_chart({}), "StatefulSet", "kvorum")["spec"]["volumeClaimTemplates"]
+    claim |= {"apiVersion": "v1", "kind": "PersistentVolumeClaim"}
+    claim["metadata"]["name"] = "data-kvorum-0"
+    claim["spec"]["storageClassName"] = "none"  # It must not take the volume of a later test.
+    plane.must("kubectl create --namespace older -f -", json.dumps(claim))
+    assert "nodeTaintsPolicy" not in plane.must(template)
 
 
 def test_nine_pods_get_their_own_machines_and_learn_their_zones(plane: ControlPlane) -> None:

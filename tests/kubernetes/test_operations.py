@@ -75,6 +75,14 @@ def test_the_component_automatic_start_needs_no_script(
     labels = auto.get("pods?labelSelector=job-name=now")["items"][0]["metadata"]["labels"]
     assert rule["from"][0]["podSelector"]["matchLabels"].items() <= labels.items()
     assert rule["ports"] == [{"port": "peer", "protocol": "TCP"}]
+
+    # After the loss of all volumes, the nodes wait, even if the overlay is applied again.
+    assert auto.get("pods/kvorum-permit")["status"]["phase"] == "Succeeded"
+    auto.kubectl("delete statefulset kvorum --cascade=foreground")
+    auto.kubectl("delete pvc data-kvorum-0 data-kvorum-1 data-kvorum-2")
+    before = len(auto.log(0))
+    auto.kubectl(f"apply --kustomize {overlay}")
+    wait_for(lambda: "creates an empty one only while" in auto.log(0)[before:])
     auto.kubectl("delete statefulset kvorum")
 
 

@@ -117,6 +117,11 @@ backup:
   # BUCKET/DIRECTORY that gets a copy of each backup. Nothing is deleted there.
   s3Path: ""
 
+# Whether empty nodes may create an empty cluster. With auto, they may only at the installation, so
+# they wait for a restore if all volumes are lost. With true, they also may at this upgrade. Argo CD
+# and `helm template` cannot recognize an upgrade, so set false there when the cluster runs.
+newCluster: auto
+
 restore:
   # Create the cluster from this backup, for example kvorum-20260101T021700Z.snapshot. This never
   # changes a cluster that exists.

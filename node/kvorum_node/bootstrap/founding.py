@@ -20,6 +20,8 @@ These rules prevent a second cluster:
    answered early. After that moment, there is no cluster that a node could join.
 6. The directory of the founder gets its identity last. After an earlier crash, no other node knows
    the cluster, so the founder deletes the unfinished files and begins again with rule 2.
+7. Empty nodes cannot tell a new installation from the loss of all data. With `creation_permit`, the
+   founder therefore creates an empty cluster only while this name resolves.
 
 The nodes cannot notice a member that is neither in `bootstrap_nodes` nor behind `join`.
 """
@@ -90,6 +92,7 @@ class Founding:
         try:
             await self._start_confirming()
             self._require_founder()
+            await self._require_permit()
             if await self._collect() != await self._collect():
                 return "a node has restarted, or has found a cluster"
         except _NotYet as reason:
@@ -129,6 +132,17 @@ class Founding:
                 Path(snapshot).stat()
             except OSError as error:
                 raise _NotYet(_unreadable(snapshot, error)) from error
+
+    async def _require_permit(self) -> None:
+        """Raise _NotYet unless the cluster may begin without data."""
+        permit = self._config.creation_permit
+        if permit and not self._config.bootstrap_snapshot and not await resolve([f"{permit}:0"]):
+            raise _NotYet(
+                f"no cluster answers, and this node creates an empty one only while {permit}"
+                " resolves, which it does during an installation. If all data is lost, restore a"
+                " backup, or permit an empty cluster, with Helm by the value newCluster=true:"
+                " docs/operations/kubernetes-runbooks.md#all-volumes-are-lost"
+            )
 
     async def _collect(self) -> dict[str, int]:
         """Return the random number of each expected node. Raises _NotYet unless all confirm."""

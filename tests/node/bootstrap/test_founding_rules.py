@@ -83,6 +83,22 @@ async def test_a_failure_of_dns_hides_no_node(make: Make, monkeypatch: pytest.Mo
     assert "peers:1 cannot be resolved" in str(await make(0, join=["peers:1"]).step(NOBODY))
 
 
+async def test_an_empty_cluster_needs_its_permit(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names: dict[str, dict[str, str]] = {}
+
+    async def resolve(addresses: list[str]) -> dict[str, str]:
+        return names.get(addresses[0].partition(":")[0], {})
+
+    monkeypatch.setattr(founding, "resolve", resolve)
+    first = make(0, creation_permit="permit")
+    await make(1).step(NOBODY)
+    assert "restore a backup, or permit an empty cluster" in str(await first.step(NOBODY))
+    names["permit"] = {"10.0.0.1:0": "permit"}
+    assert isinstance(await first.step(NOBODY), Identity)
+
+
 async def test_two_nodes_cannot_both_be_the_founder(make: Make, addresses: list[str]) -> None:
     first, second = make(0), make(1, bootstrap_nodes=addresses[1::-1])
     await first.step(NOBODY)

@@ -20,14 +20,26 @@ spec:
     {{- $pod | nindent 4 }}
 {{- end }}
 
+{{/* The existing Jobs of a component, as a JSON list. Arguments: the context and the component. */}}
+{{- define "kvorum.existingJobs" -}}
+{{- $root := first . -}}
+{{- $jobs := list -}}
+{{- range (lookup "batch/v1" "Job" $root.Release.Namespace "").items -}}
+{{- $isOurs := eq (dig "annotations" "meta.helm.sh/release-name" "" .metadata) $root.Release.Name -}}
+{{- if and $isOurs (regexMatch (printf "^%s-%s-[0-9a-f]{8}$" (include "kvorum.name" $root) (last $)) .metadata.name) -}}
+{{- $jobs = append $jobs . -}}
+{{- end -}}
+{{- end -}}
+{{ toJson $jobs }}
+{{- end }}
+
 {{/* The Job of a component as it exists, if it has succeeded. It stays in the release, because Helm 3
 cannot roll back a refused upgrade that would have removed it. Arguments: the context and the component. */}}
 {{- define "kvorum.finishedJob" -}}
 {{- $root := first . -}}
 {{- $name := include "kvorum.name" $root -}}
-{{- range (lookup "batch/v1" "Job" $root.Release.Namespace "").items -}}
-{{- $isOurs := eq (dig "annotations" "meta.helm.sh/release-name" "" .metadata) $root.Release.Name -}}
-{{- if and $isOurs .status.succeeded (regexMatch (printf "^%s-%s-[0-9a-f]{8}$" $name (last $)) .metadata.name) }}
+{{- range include "kvorum.existingJobs" . | fromJsonArray -}}
+{{- if .status.succeeded }}
 {{- $pod := .spec.template }}
 {{- $labels := omit $pod.metadata.labels "controller-uid" "job-name" "batch.kubernetes.io/controller-uid" "batch.kubernetes.io/job-name" }}
 ---

@@ -20,7 +20,7 @@ values.yaml of a newer chart. */}}
 {{- with omit (default dict $values.affinity) "podAntiAffinity" }}{{ $_ := merge $spec (dict "affinity" .) }}{{ end -}}
 {{- $_ := set $spec "automountServiceAccountToken" false -}}
 {{- $_ := set $spec "enableServiceLinks" false -}}
-{{- $_ := set $spec "volumes" (concat $spec.volumes (default list $values.extraVolumes)) -}}
+{{- $_ := set $spec "volumes" (concat $spec.volumes (default list $values.extraVolumes) | default list) -}}
 
 {{- $security := fromYaml "{runAsNonRoot: true, fsGroupChangePolicy: OnRootMismatch, seccompProfile: {type: RuntimeDefault}}" -}}
 {{- if not $values.platformAssignsUser -}}
@@ -50,7 +50,7 @@ values.yaml of a newer chart. */}}
 {{- $security := fromYaml "{allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}" -}}
 {{- $_ := set $container "securityContext" (mergeOverwrite $security (default dict $values.containerSecurityContext)) -}}
 {{- with $values.extraEnv }}{{ $_ := set $container "env" (concat (default list $container.env) .) }}{{ end -}}
-{{- $_ := set $container "volumeMounts" (concat $container.volumeMounts (default list $values.extraVolumeMounts)) -}}
+{{- $_ := set $container "volumeMounts" (concat $container.volumeMounts (default list $values.extraVolumeMounts) | default list) -}}
 {{- end }}
 
 {{/* The requests and limits of a container. Argument: values like `resources`. */}}

@@ -137,6 +137,7 @@ spec:
         - name: KVORUM_BOOTSTRAP_NODES
           valueFrom: {configMapKeyRef: {name: {{ $name }}-nodes, key: addresses}}
         - {name: KVORUM_BOOTSTRAP_ACCESS_CONTROL, value: "true"}
+        - {name: KVORUM_CREATION_PERMIT, value: {{ $name }}-permit.{{ .Release.Namespace }}.svc}
         {{- if .Values.restore.file }}
         - {name: KVORUM_BOOTSTRAP_SNAPSHOT, value: /restore/snapshot}
         {{- with .Values.restore.firstRevision }}

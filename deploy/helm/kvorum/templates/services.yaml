@@ -29,7 +29,8 @@ spec:
   ports:
     - {name: grpc, port: 7100, targetPort: grpc, appProtocol: tcp}
 ---
-# This name exists only while a node is ready. It tells files/check.py that a cluster must answer.
+# This name exists only while a node is ready. It tells files/check.py and the Job of permit.yaml that a
+# cluster runs.
 apiVersion: v1
 kind: Service
 metadata:

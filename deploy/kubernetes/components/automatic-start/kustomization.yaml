@@ -3,6 +3,9 @@
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 
+resources:
+  - permit.yaml
+
 patches:
   - path: statefulset.yaml
     target:
@@ -13,3 +16,15 @@ patches:
     target:
       kind: NetworkPolicy
       name: kvorum
+
+replacements:
+  - source:
+      kind: StatefulSet
+      name: kvorum
+      fieldPath: spec.template.spec.containers.0.image
+    targets:
+      - select:
+          kind: Pod
+          name: kvorum-permit
+        fieldPaths:
+          - spec.containers.0.image

@@ -13,3 +13,8 @@
   value:
     name: KVORUM_BOOTSTRAP_ACCESS_CONTROL
     value: "true"
+- op: add
+  path: /spec/template/spec/containers/0/env/-
+  value:
+    name: KVORUM_CREATION_PERMIT
+    value: kvorum-permit.$(POD_NAMESPACE).svc
