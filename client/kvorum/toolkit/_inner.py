@@ -6,10 +6,10 @@ from kvorum._base.threads.together import stay_alone
 from kvorum._calls.pages import ENTRY_BYTES, paging, too_large
 from kvorum._calls.preparation import prepare_at_opening
 from kvorum._calls.target import Cluster, Directory, Memory, parse_target, split_namespace
-from kvorum._calls.without_loop import is_exclusive, read_without_loop, runs_in_this_loop
 from kvorum.codecs.annotations import types_at
 from kvorum.codecs.equality import differences, field_names
 from kvorum.toolkit._partitions import with_precondition
+from kvorum.toolkit._without_loop import is_exclusive, read_without_loop, runs_in_this_loop
 
 __all__ = [
     "ENTRY_BYTES",

@@ -323,6 +323,8 @@ class LocalCopy:
         return watch
 
     async def _update_while_used(self, records: Records) -> None:
+        timer: asyncio.TimerHandle
+
         def look() -> None:
             nonlocal timer
             if self._had_user or self._users:
