@@ -128,3 +128,32 @@ async def test_close_ends_watches_locks_and_flags(example: Path, node: SecuredNo
             KVORUM_TOKEN=node.tokens["administrator"],
         )
     assert printed == "CLOSED true\n"
+
+
+async def test_a_client_is_closed_when_nothing_refers_to_it(
+    example: Path, node: SecuredNode
+) -> None:
+    program = """
+        import { Lock } from "./dist/index.js";
+        import { setTimeout } from "node:timers/promises";
+        async function use(work) {
+            const kv = Kvorum.open({ circuitBreaker: true });
+            await work(kv);
+            return kv.closing;
+        }
+        let lock;
+        const locking = await use(async (kv) => void (lock = new Lock(kv, "a")));
+        const dropped = await use((kv) => kv.put("a", 1));
+        const writing = Kvorum.open().put("b", 1);
+        while (!dropped.aborted) gc(), await setTimeout(5);
+        console.log((await writing) > 0n, locking.aborted, Boolean(lock));
+    """
+    printed = await run(
+        example,
+        program,
+        NODE_OPTIONS="--expose-gc",
+        KVORUM_TARGET=node.address,
+        KVORUM_TLS_CA=str(node.certificates.tls().ca),
+        KVORUM_TOKEN=node.tokens["administrator"],
+    )
+    assert printed == "true false true\n"

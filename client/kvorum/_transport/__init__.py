@@ -3,6 +3,7 @@
     backend.py         the interface
     namespace.py       the backend of one store: it selects the namespace and the partition
     connection.py      what the stores of one `open` share: the opened backend and its thread
+    dropped.py         ends them when nothing refers to the connection any more
     resolver.py        resolves the name of a namespace to its Raft groups
     partitioned.py     passes each call to the group of its partition
     guarded.py         refuses the calls to a group during an outage, with circuit_breaker.py

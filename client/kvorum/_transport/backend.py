@@ -100,3 +100,9 @@ class RootBackend(Backend):
 
         Its calls raise `NamespaceNotFound` once its namespace was dropped.
         """
+
+    async def abandon(self) -> None:
+        """Release threads, files and connections, after the event loop has ended without `close`.
+
+        This runs in another event loop, so it must not use the tasks or futures of the backend.
+        """

@@ -11,6 +11,7 @@ know which event loop will use it. There can be several: Flask runs each asynchr
 one. A caller outside the loop first tries `Backend.call_here`, which saves two thread switches.
 
 A backend does not survive a fork. In a forked process, the first call opens another one.
+The backend and the thread end with the last reference to their connection (dropped.py).
 """
 
 import asyncio
@@ -19,6 +20,7 @@ from concurrent.futures import Future
 from contextlib import closing, suppress
 from contextvars import Context
 from typing import Any, Final, Self, TypeVar
+from weakref import finalize
 
 from kvorum._base.platform import forks
 from kvorum._base.platform.os_threads import OSThread, new_event_loop
@@ -31,6 +33,7 @@ from kvorum._base.threads.opening import open_in
 from kvorum._base.threads.together import joinable
 from kvorum._transport.backend import Backend, RootBackend, Wait
 from kvorum._transport.circuit_breaker import Peers
+from kvorum._transport.dropped import Remains
 from kvorum._transport.moved_time import MovedTime
 from kvorum._transport.pending import check_loop
 from kvorum._transport.resolver import Resolver
@@ -73,7 +76,7 @@ class Connection:
         self.blocking_thread: LoopThread | None = None
         """The thread for which these callers wait."""
         self.origin: Connection | None = None
-        """The connection whose `for_threads` has returned this one."""
+        """The connection whose `for_threads` has returned this one. It owns the backend."""
         self._may_call_here = False
         self._resolver: Resolver | None = None
         """The resolver, which holds the opened backend. None until the backend is open."""
@@ -81,6 +84,7 @@ class Connection:
         """Completes when the attempt to open the backend has ended."""
         self._tasks: set[asyncio.Task[None]] = set()
         """The work of `start`. An event loop has only weak references to its tasks."""
+        self._finalizer: finalize[[], Connection] | None = None
         self._lock = RLock()
         self._stamp = ProcessStamp()
 
@@ -101,8 +105,10 @@ class Connection:
 
     def serve_threads(self, thread: LoopThread) -> None:
         """From now on, callers outside the event loop block. `thread` has opened the backend."""
-        self.blocking_thread = self._thread = self._thread or thread
-        self._wait = self._thread.call
+        if self._wait is None:
+            self.blocking_thread = self._thread = self._thread or thread
+            self._wait = self._thread.call
+            self._end_when_dropped()
 
     def for_threads(self) -> tuple[Connection, LoopThread]:
         """Return a connection to the same open backend for callers that block, and its thread.
@@ -195,6 +201,7 @@ class Connection:
         if (opening := self._opening) is not None:
             await asyncio.shield(asyncio.wrap_future(opening))
         resolver, thread = self._resolver, self._thread
+        self._end_when_dropped()
         if resolver is not None and thread is not None and self._owns_thread:
             self._resolver = None  # A further `close` must not use the stopped thread.
             await self.run(resolver.close())
@@ -218,14 +225,30 @@ class Connection:
                 await asyncio.shield(asyncio.wrap_future(others))
                 continue
             try:
-                backend = await (self._open_in_new_thread() if in_new_thread else self._opener())
-                # Only `LoopThread.call` prepares the process for a fork that runs no hooks.
-                self._may_call_here = not forks.may_fork_unannounced()
-                self._resolver, self._loop = Resolver(backend), asyncio.get_running_loop()
+                # The tasks of the backend must not keep the context variables of this caller.
+                attempt = self._open_backend(in_new_thread=in_new_thread)
+                await asyncio.create_task(attempt, name="kvorum opening", context=Context())
             finally:
                 self._opening = None
                 mine.set_result(None)
         raise Closed("the store is closed")
+
+    async def _open_backend(self, *, in_new_thread: bool) -> None:
+        backend = await (self._open_in_new_thread() if in_new_thread else self._opener())
+        # Only `LoopThread.call` prepares the process for a fork that runs no hooks.
+        self._may_call_here = not forks.may_fork_unannounced()
+        self._resolver, self._loop = Resolver(backend), asyncio.get_running_loop()
+        self._end_when_dropped()
+
+    def _end_when_dropped(self) -> None:
+        """Tell the finalizer what is open now. After `close`, that is at most the thread."""
+        if self._finalizer is not None:
+            self._finalizer.detach()
+        if self.origin is None:
+            resolver, thread = None if self.is_closed else self._resolver, self._thread
+            remains = Remains(resolver, thread, self._loop if thread is None else None)
+            self._finalizer = finalize(self, remains.end)
+            self._finalizer.atexit = False
 
     async def _open_in_new_thread(self) -> RootBackend:
         thread = LoopThread()

@@ -74,6 +74,9 @@ class GuardedBackend(RootBackend):
         """The probes end too, because their reads raise `Closed`."""
         await self._inner.close()
 
+    async def abandon(self) -> None:
+        await cast("RootBackend", self._inner).abandon()
+
     def _breaker_for(self, call: Call) -> CircuitBreaker:
         request = call.WhichOneof("request") or ""
         return self._any_node if is_for_any_node(call, request) else self._leader

@@ -125,6 +125,12 @@ const isRequest = (given: any) =>
   !("prefix" in given && !ArrayBuffer.isView(given.prefix)) &&
   !["limit", "cursor", "timeoutMs", "signal"].some((name) => name in given);
 
+/**
+ * Closes the connection of a client to which nothing refers any more. Clients, patterns and
+ * unfinished calls refer to its namespace, so the connection itself must not.
+ */
+const dropped = new FinalizationRegistry((connection: Connection) => void connection.close());
+
 export class Kvorum {
   /** Only for the package: the timeout and the signal of a result of `within`. */
   readonly limits?: Limits;
@@ -158,7 +164,9 @@ export class Kvorum {
   static open(given?: Options): Kvorum {
     const options = complete(given);
     const kv = new Kvorum(new Connection(options), options.namespace || "default");
-    if (options.circuitBreaker) kv.connection.guard((call) => kv.space.probe(call));
+    const space = new WeakRef(kv.space);
+    if (options.circuitBreaker) kv.connection.guard(async (call) => space.deref()?.probe(call));
+    dropped.register(kv.space, kv.connection);
     return kv;
   }
 

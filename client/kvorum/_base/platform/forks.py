@@ -103,12 +103,18 @@ class _Process:
 
 _process = _Process(is_unusable=False)
 _inherited: Final[list[object]] = []
+_preparations: Final[set[Callable[[], None]]] = set()
 
 
 def keep(*inherited: object) -> None:
     """Never free these objects of the parent process."""
     after_exit_handlers(_keep_beyond_exit)
     _inherited.extend(inherited)
+
+
+def prepare_with(function: Callable[[], None]) -> None:
+    """Call the function before the stores disconnect for a fork."""
+    _preparations.add(function)
 
 
 def add_loop(loop: asyncio.AbstractEventLoop) -> None:
@@ -226,6 +232,8 @@ def _before_fork() -> None:
     while frame is not None and frame.f_globals.get("__name__") == "gevent.os":
         frame = frame.f_back
     if frame is None or frame.f_globals.get("__name__") not in _STARTING_PROGRAMS:
+        for prepare in _preparations.copy():
+            prepare()
         _disconnect()
         _wait_for_grpc()
 

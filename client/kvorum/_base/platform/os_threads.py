@@ -8,12 +8,13 @@ import asyncio
 import atexit
 import selectors
 import threading
+from _thread import LockType
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from contextlib import ExitStack
 from functools import cache, partial
 from typing import Any, Final, ParamSpec, TypeVar
-from weakref import WeakSet, ref
+from weakref import WeakSet, finalize, ref
 
 from kvorum._base.platform.clocks import monotonic
 from kvorum._base.platform.greenlets import active_gevent, original, run_hub_of_thread
@@ -81,6 +82,8 @@ class OSThread:
 class WorkerThread(Executor):
     """Runs functions for an event loop, one at a time. The first function starts the thread.
 
+    The thread ends with `close`, or with the last reference to this object.
+
     A `ThreadPoolExecutor` refuses work as soon as the main thread has ended, although other threads
     and `atexit` handlers may still use a store.
     """
@@ -94,12 +97,13 @@ class WorkerThread(Executor):
         """The exit of the process waits for this lock. It is held while a function runs, also by
         a caller that does the work in its own thread."""
         _workers.add(self)
+        finalize(self, self._work.put, None).atexit = False
         after_exit_handlers(_halt_workers)
 
     def post(self, work: Callable[[], None]) -> None:
         """Run a function that handles its own errors. This is cheaper than `submit`."""
         if self._thread is None:
-            thread = OSThread(self._run, self._name)
+            thread = OSThread(partial(_serve, self._work, self.working), self._name)
             try:
                 thread.start()
             except RuntimeError:  # The process is ending, or has too many threads.
@@ -125,11 +129,12 @@ class WorkerThread(Executor):
         if not self._stamp.is_inherited():  # A forked process has the lock, but not the thread.
             self.working.acquire(timeout=_EXIT_SECONDS)
 
-    def _run(self) -> None:
-        while (work := self._work.get()) is not None:
-            with self.working:
-                work()
-            del work  # It must not keep a closed database alive.
+
+def _serve(queue: SimpleQueue[Callable[[], None] | None], working: LockType) -> None:
+    while (work := queue.get()) is not None:
+        with working:
+            work()
+        del work  # It must not keep a closed database alive.
 
 
 class _LastHandlers(dict[Callable[[], object], None]):

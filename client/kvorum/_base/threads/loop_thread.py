@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from functools import partial
 from threading import get_ident
 from typing import Any, Final, Generic, TypeVar
@@ -151,18 +151,31 @@ class LoopThread:
         if not self.is_here:
             self._stopped = True
             return
-        with self._lock:
-            self._stopped = True
         ended = mailbox()
-        self._loop.call_soon_threadsafe(self._stopping.set_result, ended)
+        self.stop_soon(partial(ended.put, None))
         if self not in awaited_by.get():
             ended.get()
             self._thread.join()
 
+    def stop_soon(self, ended: Callable[[], object]) -> None:
+        """Like `stop`, but return at once. Finalizers may call this, in any thread.
+
+        `ended` is the last action of the thread. It is called at once if there is none to stop.
+        """
+        if self.is_here:
+            with self._lock:
+                was_stopped, self._stopped = self._stopped, True
+            if not was_stopped:
+                self._loop.call_soon_threadsafe(self._stopping.set_result, ended)
+                return
+        self._stopped = True
+        ended()
+
     def _start(self) -> None:
-        self._loop, self._ident = new_event_loop(), None
+        # An event loop keeps the context in which it was created, and with it the caller's objects.
+        self._loop, self._ident = Context().run(new_event_loop), None
         self._loop.set_exception_handler(log_unless_spurious)
-        self._stopping: asyncio.Future[Mailbox] = self._loop.create_future()
+        self._stopping: asyncio.Future[Callable[[], object]] = self._loop.create_future()
         self._lock = RLock()
         """Orders requests and the stop. Reentrant, because finalizers and signal handlers call."""
         self._thread = OSThread(self._run, "kvorum")
@@ -198,7 +211,7 @@ class LoopThread:
             loop.run_until_complete(loop.shutdown_asyncgens())
             loop.close()
         finally:
-            self._stopping.result().put(None)
+            self._stopping.result()()
 
     async def _serve(self) -> None:
         await self._stopping

@@ -23,6 +23,7 @@ import logging
 import math
 from collections.abc import Callable
 from contextlib import suppress
+from contextvars import Context
 from typing import Any, Final
 
 from kvorum import limits
@@ -153,7 +154,7 @@ class BlockingSessions:
         shared.misses += 1
         if shared.misses >= OPENING_CALLS and self._is_supported:
             with suppress(RuntimeError):  # the event loop was closed
-                self._loop.call_soon_threadsafe(self._open, way)
+                self._loop.call_soon_threadsafe(self._open, way, context=Context())
 
     def _open(self, way: Session) -> None:
         if way in self._sessions or not (self._is_supported and self._is_in_use(way)):

@@ -281,6 +281,13 @@ class EmbeddedBackend(GroupBackend, RootBackend):
             self._groups[info.id] = GroupBackend(opened)
         return self._groups[info.id]
 
+    async def abandon(self) -> None:
+        """A node without a thread has ended with the event loop, and is freed with this object."""
+        from kvorum._transport.embedded.node_thread import ThreadedNode  # noqa: PLC0415 - needs the node
+
+        if isinstance(self._whole, ThreadedNode):
+            await self._whole.close()
+
     async def advance(self, milliseconds: int) -> int:
         """See `EmbeddedNode.advance`. The node of a store in memory has no thread of its own."""
         check_loop(self._loop)

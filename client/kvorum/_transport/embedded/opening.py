@@ -5,6 +5,7 @@
 from pathlib import Path
 
 from kvorum._transport.backend import RootBackend
+from kvorum._transport.dropped import wait_for_dropped_stores
 from kvorum._transport.embedded.backend import EmbeddedBackend
 from kvorum.errors import StorageError, how_to_install
 
@@ -18,6 +19,8 @@ async def open_embedded(
     timeout_seconds: float,
 ) -> RootBackend:
     """Open the directory, or a store in memory for None. Raises `StorageError`."""
+    if directory is not None:
+        await wait_for_dropped_stores()
     try:
         if directory is None or exclusive:
             from kvorum_node.embedded import EmbeddedNode

@@ -191,6 +191,12 @@ class GuestBackend(ClusterBackend):
             if self._group == DEFAULT_GROUP:
                 await self._owner.guest.close()
 
+    async def abandon(self) -> None:
+        await super().abandon()
+        if self._owner.embedded is not None:
+            await self._owner.embedded.abandon()
+        await self._owner.guest.close()
+
     async def disconnect(self) -> None:
         self._owner.pauses += 1
         async with self._owner.disconnecting:

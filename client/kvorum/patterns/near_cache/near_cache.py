@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import astuple, dataclass
 from typing import Any, Final, Literal, Self, TypedDict, TypeVar, Unpack, overload
+from weakref import finalize
 
 from kvorum import limits
 from kvorum.codecs import (
@@ -32,7 +33,7 @@ from kvorum.errors import Closed, InvalidArgument
 from kvorum.kv import KV
 from kvorum.model import Sum
 from kvorum.patterns.near_cache.copies import Copies
-from kvorum.patterns.near_cache.updater import Updater
+from kvorum.patterns.near_cache.updater import Calls, Updater
 from kvorum.toolkit import (
     DECLINED,
     Consistency,
@@ -117,7 +118,8 @@ class NearCache:
 
     The copies take at most `max_bytes`, including about 600 bytes for each key. `consistency` is
     that of the reads from the store, as in `KV.get`. In a partitioned namespace, each partition has
-    its own watch, its own small calls, and an equal share of `max_bytes`.
+    its own watch, its own small calls, and an equal share of `max_bytes`. The watch ends with
+    `close`, or when nothing refers to the near cache any more.
 
     Do not use it for sessions, locks or other data whose changes must take effect at once.
     """
@@ -139,17 +141,18 @@ class NearCache:
         self._codec = kv.value_type
         self._copies = self._new_copies()
         self._updater: Updater | None = None
+        self._finalizer: finalize[[], NearCache] | None = None
         self._parts: list[NearCache] = []
         """One near cache for each partition, once the keys are known to be in several."""
         self._starting = Mutex()
         self._is_closed = False
-        self._hits = self._misses = 0
+        self._calls = Calls()
         moved_time(kv).add_listener(self.forget_all)
 
     @property
     def statistics(self) -> NearCacheStatistics:
         """The counters of this object. They do not include other objects or processes."""
-        own = (self._hits, self._misses, len(self._copies), self._copies.size)
+        own = (self._calls.hits, self._calls.misses, len(self._copies), self._copies.size)
         parts = (astuple(part.statistics) for part in self._parts)
         return NearCacheStatistics(*map(sum, zip(own, *parts, strict=True)))
 
@@ -212,7 +215,7 @@ class NearCache:
             )
         await enter_event_loop()
         updater = self._updater_here()
-        self._misses += 1
+        self._calls.misses += 1
         if updater is not None and self._allows_copy(revision, consistency, max_staleness):
             return _decode(await updater.read(name, deadline.left()), codec)
         # A stale read of the store could be older than a copy that was returned before.
@@ -250,7 +253,7 @@ class NearCache:
             if not self._parts:
                 return DECLINED
             return self._part(self._name(key))._get_at_once(key, None, type, None, None, None)  # noqa: SLF001 - of this class
-        self._hits += 1
+        self._calls.hits += 1
         if type == "bytes":
             return copy.entry
         return _decode(copy.entry, self._codec if type is None else codec_of(type))
@@ -426,8 +429,12 @@ class NearCache:
                     decode_key(self._prefix),
                     self._copies,
                     consistency=self._consistency,
-                    calls=lambda: self._hits + self._misses,
+                    calls=self._calls,
                 )
+                if self._finalizer is not None:
+                    self._finalizer.detach()
+                self._finalizer = finalize(self, self._updater.close_soon)
+                self._finalizer.atexit = False
             return self._updater if self._updater.runs_here else None
 
     def _new_copies(self) -> Copies:

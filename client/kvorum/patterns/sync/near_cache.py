@@ -44,7 +44,8 @@ class NearCache:
 
     The copies take at most `max_bytes`, including about 600 bytes for each key. `consistency` is
     that of the reads from the store, as in `KV.get`. In a partitioned namespace, each partition has
-    its own watch, its own small calls, and an equal share of `max_bytes`.
+    its own watch, its own small calls, and an equal share of `max_bytes`. The watch ends with
+    `close`, or when nothing refers to the near cache any more.
 
     Do not use it for sessions, locks or other data whose changes must take effect at once.
     """
