@@ -428,6 +428,9 @@ ELSEWHERE: Final = {
     "MAX_WATCH_MESSAGE_BYTES": (
         "tests.node.watches.test_bounds.test_a_large_revision_is_several_updates"
     ),
+    "MAX_UNREAD_WATCH_BYTES": (
+        "tests.node.watches.test_shared_streams.test_a_watch_pauses_until_its_reader_resumes_it"
+    ),
     "MAX_WATCH_PART_BYTES": "tests.node.watches.test_bounds.test_a_large_change_comes_in_parts",
     "MAX_WATCH_SCAN_EVENTS": (
         "tests.node.watches.test_bounds.test_a_small_revision_in_a_large_one_is_found"

@@ -136,8 +136,8 @@ MAX_SWEEP_BYTES: Final = 1 * MIB
 history. This is part of the meaning of stored log entries, and must never change."""
 
 # Watches.
-MAX_WATCHES: Final = 100_000
-"""For each node."""
+MAX_WATCHES: Final = 500_000
+"""For each namespace or partition on a node. The memory of the node can allow fewer."""
 MIN_PROGRESS_INTERVAL_MS: Final = 100
 DEFAULT_PROGRESS_INTERVAL_MS: Final = 5_000
 MAX_PROGRESS_INTERVAL_MS: Final = 3_600_000
@@ -159,7 +159,10 @@ MAX_WATCH_PART_BYTES: Final = 5 * MIB // 2
 more memory. Together with keys, index entries and the updates before it, the message stays below 4
 MiB, which gRPC clients receive by default."""
 MAX_WATCH_UPDATES: Final = 256
-"""For each message of a watch stream."""
+"""For each message of a watch stream, and for the requests in a batch."""
+MAX_UNREAD_WATCH_BYTES: Final = 512 * KIB
+"""A watch on a shared stream pauses after this size, until its reader has taken the changes. The
+last revision can exceed the limit."""
 MAX_WATCH_SCAN_EVENTS: Final = 1_000
 """How many events of the history a node examines before it serves other calls."""
 

@@ -91,15 +91,16 @@ class Watch(Generic[T]):
     The watch raises:
 
     - `Compacted` if the next changes are no longer in the history, because the caller was too slow
-      or `since` is too old, or the cluster was restored or created again. Read the current data,
-      and start a new watch at its revision.
+      or `since` is too old, or the cluster was restored, created again, or has returned to older
+      copies of its volumes. Read the current data, and start a new watch at its revision.
     - `FutureRevision` if the store has not reached `since`.
     - `DecodeError` if the value of a change is not of the `type`. The watch then continues with the
       next change.
     - `Closed` if the watch or the store was closed.
 
-    Only one task at a time may wait for the next change. A watch keeps a stream open until it or
-    the store is closed, or until the program no longer refers to it.
+    Only one task at a time may wait for the next change. A watch stays open until it or the store
+    is closed, or until the program no longer refers to it. The watches of a store share a stream,
+    and one that is not read delays no other.
     """
 
     def __init__(
@@ -114,6 +115,7 @@ class Watch(Generic[T]):
         self._coming: deque[watch_pb2.Change] = deque()
         """The changes of one revision that the caller has not received yet."""
         self._coming_from = _NO_CHANGES
+        self._wants_progress = False
 
     @property
     def revision(self) -> int | None:
@@ -122,7 +124,8 @@ class Watch(Generic[T]):
         It also advances if the watched keys have not changed. It is None if the watch has not begun
         and has no `since`.
         """
-        return self._revision
+        revision, (after, until) = self._revision, self._feed.quiet
+        return until if revision is not None and after <= revision < until else revision
 
     async def begin(self) -> int:
         """Begin the watch, and return the revision after which it reports all changes.
@@ -158,7 +161,8 @@ class Watch(Generic[T]):
 
         With `progress`, the iterator also returns empty `Changes`, if nothing has changed up to
         their revision: once per `progress_interval`, after `request_progress`, and after a
-        compaction. A node that has lost the leader sends none.
+        compaction. A node that has lost the leader sends none. A caller that is busy meanwhile may
+        get only the newest report, or the next changes instead.
         """
         return _Revisions(partial(self._next, partial(self._take_changes, progress)))
 
@@ -197,7 +201,7 @@ class Watch(Generic[T]):
 
     async def _receive(self) -> None:
         await self.begin()
-        self._received.append(await self._feed.next())
+        self._received.append(await self._feed.next(progress=self._wants_progress))
 
     async def _receive_all(self) -> None:
         """Wait for the next revision. If the caller lags, take all that have arrived."""
@@ -210,7 +214,7 @@ class Watch(Generic[T]):
         with suppress(TimeoutError, KvorumError):  # The feed raises its error again later.
             async with asyncio.timeout(0):
                 while size_bytes < _READ_AHEAD_BYTES:
-                    heard = await self._feed.next()
+                    heard = await self._feed.next(progress=self._wants_progress)
                     self._received.append(heard)
                     size_bytes += heard.ByteSize()
 
@@ -248,6 +252,7 @@ class Watch(Generic[T]):
 
     def _take_changes(self, progress: bool) -> Changes[T] | None:
         """Like `_take_change`, for all changes of a revision."""
+        self._wants_progress = progress
         if (mark := self._advance(to_progress=progress)) is not None:
             return Changes(revision=mark.revision, at=instant(mark.log_time_ms), changes=())
         if not self._coming:

@@ -54,6 +54,7 @@ BENCHMARKS = {
         "new_member_seconds",
         "peak_memory_mib",
     },
+    "watches --watches 40 --seconds 0.1 --tokens 1": {"case", "client"},
     "stalls --scale 0.005": {"case", "longest_ms", "total_ms", "errors"},
     "soak --minutes 0.02 --megabytes 1 --clients 2 --rate 10": {"open_files", "visits"},
 }

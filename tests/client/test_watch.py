@@ -216,8 +216,8 @@ async def test_progress_is_only_reported_on_request(nodes: Nodes, cluster: KV) -
         here, _ = await serving(nodes)
         here.tell(progress(6), progress(7), changes(8, b"a"))
         heard = watch.revisions(progress=True)
-        told = [await soon(anext(heard)) for _ in range(3)]
-        assert [(one.revision, len(one)) for one in told] == [(6, 0), (7, 0), (8, 1)]
+        told = [await soon(anext(heard)) for _ in range(2)]
+        assert [(one.revision, len(one)) for one in told] == [(7, 0), (8, 1)]
         here.tell(progress(9), changes(10, b"a"))
         assert (await soon(anext(watch.revisions()))).revision == 10
 
@@ -252,23 +252,6 @@ async def test_a_watch_leaves_a_silent_node(
             here.tell(changes(7, b"a"))
             await asyncio.sleep(0.005)
         assert (await soon(waiting)).revision == 7
-
-
-async def test_a_slow_caller_does_not_count_as_silence_of_the_node(
-    nodes: Nodes, cluster: KV, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The client reads one message in advance for a slow caller."""
-    async with cluster.watch(since=5) as watch:
-        here, there = await serving(nodes)
-        feed: Any = watch._feed._feed
-        feed._idle_seconds = 0.05
-        for number in range(6, 100):
-            here.tell(changes(number, b"a", value=b"1" * 100))
-        await eventually(lambda: feed._heard)
-        await asyncio.sleep(0.2)  # four times as long as the client waits for a silent node
-        assert (len(feed._heard), here.open_watches, there.begins) == (1, 1, [])
-        feed._idle_seconds = 60.0
-        assert [one.revision for one in await take(watch, 94)] == [*range(6, 100)]
 
 
 async def test_a_caller_that_polls_gets_all_messages_that_have_arrived(

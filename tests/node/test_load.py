@@ -165,7 +165,7 @@ async def test_the_disk_reads_of_calls_are_stalls(monkeypatch: pytest.MonkeyPatc
 
 
 async def test_the_disk_reads_of_watches_are_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
-    add_changes = WatchStream._add_changes
+    add_changes = WatchStream._take_turn
     clocks: SimpleNamespace = SimpleNamespace(now=0, monotonic=lambda: clocks.now, thread_time=int)
 
     def slow_add_changes(*arguments):
@@ -179,7 +179,7 @@ async def test_the_disk_reads_of_watches_are_stalls(monkeypatch: pytest.MonkeyPa
     ):
         monkeypatch.setattr(load, "time", clocks)
         monkeypatch.setattr(load.stalls, "seconds", 0)
-        monkeypatch.setattr(WatchStream, "_add_changes", slow_add_changes)
+        monkeypatch.setattr(WatchStream, "_take_turn", slow_add_changes)
         await kv.put("a", 1)
         await anext(changes)
         assert load.stalls.seconds == clocks.now >= 1

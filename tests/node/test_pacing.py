@@ -72,7 +72,7 @@ class Store:
             (memory._Scan, ("__next__",)),
             (validation, ("validate_put",)),
             (Watch, ("note", "forget")),
-            (stream.WatchStream, ("_add_changes",)),
+            (stream.WatchStream, ("_take_turn",)),
         ):
             for name in names:
                 self._monkeypatch.setattr(owner, name, self._counted(getattr(owner, name)))

@@ -12,6 +12,7 @@ from kvorum._tools.local_cluster.cluster import LocalCluster
 from tests.support.client.outages import unreachable_target
 from tests.support.cluster import lasting_nodes as shared
 from tests.support.eventually import DEADLINE_SECONDS
+from tests.support.node.returning import returning_node
 from tests.support.node.secured import SecuredNode
 from tests.support.typescript import Thrown, TypeScript, both, connected
 
@@ -113,6 +114,73 @@ async def test_how_a_watch_ends(example: Path, node: SecuredNode) -> None:
             await take(ts, 1)
         with pytest.raises(Thrown, match=dropped):
             await ts("kv.watch({key: 'a', since: 1n}).begin()")
+
+
+async def test_ending_an_iterator_or_a_block_closes_the_watch(
+    example: Path, node: SecuredNode
+) -> None:
+    async with both(example, node) as (_, ts):
+        results = await ts("""(async () => {
+            const { groups } = kv.connection.feeds, results = [];
+            for (const method of [Symbol.asyncIterator, "revisions"]) {
+                const loop = (await kv.watch({ key: "a" }).begin())[method]();
+                const waiting = loop.next();
+                await kv.get("a");
+                await loop.return();
+                results.push((await waiting).done, groups.size);
+            }
+            {
+                await using watch = await kv.watch({ key: "a" }).begin();
+                results.push(groups.size);
+            }
+            return [...results, groups.size];
+        })()""")
+    assert results == [True, 0, True, 0, 1, 0]
+
+
+async def test_a_watch_continues_after_a_value_that_cannot_be_read(
+    example: Path, node: SecuredNode
+) -> None:
+    async with both(example, node) as (kv, ts):
+        since = await kv.put("start", 1)
+        await kv.atomic().put("j1", 1).put("j2", "{", type="text").put("j3", 3).commit()
+        await kv.put("j4", 2**60)
+        await kv.put("j5", 5)
+        program = """(async () => {
+            const seen = [];
+            for (let from = since; seen.length < 5; ) {
+                const watch = kv.watch({ prefix: "j", since: from });
+                try {
+                    for await (const { key } of watch) if (seen.push(key) === 5) break;
+                } catch (error) {
+                    seen.push(`error ${error.message.match(/j\\d/)}`);
+                }
+                from = watch.revision;
+            }
+            return seen;
+        })()"""
+        assert await ts(program, since=str(since)) == ["j1", "j3", "error j2", "error j4", "j5"]
+
+
+@pytest.mark.parametrize("later_writes", [0, 10], ids=["lower revision", "higher revision"])
+async def test_watches_continue_together_and_notice_a_history_that_has_gone_back(
+    example: Path, tmp_path: Path, later_writes: int
+) -> None:
+    async with returning_node(tmp_path) as node, connected(example, target=node.address) as ts:
+        await ts("""(async () => {
+            const begin = async () => (await kv.watch({key: 'a'}).begin())[Symbol.asyncIterator]();
+            globalThis.loops = await Promise.all(Array.from({ length: 600 }, begin));
+        })()""")
+        await node.take_snapshot()
+        results = "loops.map((loop) => loop.next().then((n) => n.value.value, (e) => e.reason))"
+        for number in range(3):
+            await ts("kv.put('a', number)", number=number)
+            assert await ts(f"Promise.all({results})") == [number] * 600
+        assert await ts("[...kv.connection.feeds.links.values()].map((one) => one.streams)") == [1]
+        async with node.at_snapshot() as operator:
+            for number in range(later_writes):
+                await operator.put("a", number)
+        assert await ts(f"Promise.all({results})") == ["COMPACTED"] * 600
 
 
 async def test_a_watch_cannot_begin_in_an_outage(example: Path) -> None:

@@ -47,6 +47,13 @@ class Assembly:
         return None if changes.partial else whole
 
 
+def detached[M: (Changes, Progress)](part: M) -> M:
+    """Return a copy, because the part keeps its whole message in memory."""
+    own = type(part)()
+    own.CopyFrom(part)
+    return own
+
+
 def _append(change: Change, rest: Change) -> None:
     if rest.HasField("record"):
         change.record.value += rest.record.value

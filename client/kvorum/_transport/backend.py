@@ -21,13 +21,24 @@ class Feed(ABC):
     what the cancelled one would have returned.
     """
 
+    @property
+    def quiet(self) -> tuple[int, int]:
+        """Two revisions: there are no changes after the first one, up to the second one.
+
+        Any thread may read this. It lets an idle watch advance without waking its reader.
+        """
+        return 0, 0
+
     @abstractmethod
     async def begin(self) -> int:
         """Begin the watch if needed. Return the revision after which it reports changes."""
 
     @abstractmethod
-    async def next(self) -> Changes | Progress:
-        """Wait for the next revision with changes, or for a report that there are none."""
+    async def next(self, *, progress: bool) -> Changes | Progress:
+        """Wait for the next revision with changes, or for a report that there are none.
+
+        Without `progress`, a feed may leave out the reports, and only extend `quiet`.
+        """
 
     @abstractmethod
     async def count_arrived(self) -> int:

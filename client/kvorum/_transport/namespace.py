@@ -343,9 +343,13 @@ class _NamespaceFeed(Feed):
             self._begun = await self._run(lambda feed: feed.begin())
         return self._begun
 
-    async def next(self) -> Changes | Progress:
+    @property
+    def quiet(self) -> tuple[int, int]:
+        return (0, 0) if (feed := self._feed) is None else feed.quiet
+
+    async def next(self, *, progress: bool) -> Changes | Progress:
         while not self._received:
-            await self._run(self._receive)
+            await self._run(lambda feed: self._receive(feed, progress))
         return self._received.popleft()
 
     async def count_arrived(self) -> int:
@@ -367,9 +371,9 @@ class _NamespaceFeed(Feed):
             self._finalizer.detach()
             await self._feed.close()
 
-    async def _receive(self, feed: Feed) -> None:
+    async def _receive(self, feed: Feed, progress: bool) -> None:
         if not self._received:
-            received = await feed.next()
+            received = await feed.next(progress=progress)
             self._position = max(received.revision, self._position)
             self._received.append(received)
 
@@ -415,6 +419,10 @@ class _NamespaceFeed(Feed):
 
     def _notice_fork(self) -> None:
         if self._destination is not None and self._destination.namespace.stamp.is_inherited():
+            after, until = self.quiet
+            if after <= self._position < until:
+                self._position = until
+                self._received.append(Progress(revision=until))
             forks.keep(self._feed)
             self._destination = self._feed = None
             if self._begun is not None:

@@ -1,170 +1,71 @@
-// Carries the watches of a client. Each one has its own stream, and moves between the nodes.
+// Carries the watches of a client. Those of one group share a stream, and move between the nodes.
 //
-//   choose a node --> begin after the last complete revision --> pass on its changes
+//   choose a node --> begin after the last complete revision --> pass on the changes
 //        ^                                                            |
 //        +-- the stream breaks, or the node stops, lags or is silent -+
 //
-// The streams share connections, but not those of the calls, which large changes would delay.
-// A stream is read only when its caller asks for more, so flow control bounds the memory.
+// A new watch joins an open stream at once. A second stream is opened only if the node of the first
+// one refuses watches. The watches that have lost their node wait in one queue, and try the nodes in
+// batches. The streams share connections, but not those of the calls, which large changes would delay.
+// feed.ts has the rules of one watch, and feed-stream.ts those of a stream.
 import { randomInt } from "node:crypto";
-import { type Client, connectivityState, type ServiceError, status } from "@grpc/grpc-js";
-import { markAsBackground } from "./background.js";
-import { metadataOf } from "./dialer.js";
-import { clientError, errorOfReply, KvorumError, serviceError } from "./errors.js";
-import { type BeginWatch, type Changes, WatchService } from "./generated/kvorumpb/v1/watch.js";
-import type { WatchResponse, WatchUpdate } from "./generated/kvorumpb/v1/watch.js";
+import { type Client, connectivityState } from "@grpc/grpc-js";
+import { outsideTransaction } from "./transaction-guard.js";
+import { clientError, type KvorumError } from "./errors.js";
+import { Feed, type FeedOwner } from "./feed.js";
+import { FeedStream, type Route, type StreamOwner } from "./feed-stream.js";
+import type { WatchResponse } from "./generated/kvorumpb/v1/watch.js";
 import type { Nodes } from "./nodes.js";
 import { clearTimeout, performance, setTimeout, sleep } from "./timers.js";
-import { untraced } from "./tracing.js";
 
 /** A node has this time to begin a watch. It doubles if all nodes need longer. */
 const BEGIN_MS = 3_000;
-/** A healthy node sends a message in each interval, so a watch leaves it after three silent ones. */
-const SILENT_INTERVALS = 3;
 const MIN_PAUSE_MS = 20;
 const MAX_PAUSE_MS = 1_000;
-/** Without this age, each of many failing watches would open a new connection. */
+/** How many watches try to continue at a time. */
+const BATCH_WATCHES = 512;
+/** Without this age, each of many failing groups would open a new connection. */
 const MIN_CONNECTION_AGE_MS = 1_000;
-/** Another node, or a later attempt, can continue a watch that has ended for these reasons. */
-const PASSING = ["NOT_LEADER", "NO_LEADER", "FUTURE_REVISION"];
 
-/** `group` is the namespace or the partition, in the form of the field `namespace`. */
-export type Request = { begin: BeginWatch & { afterRevision: bigint }; group: string };
+export type Request = {
+  begin: Feed["begin"];
+  /** The namespace or the partition, in the form of the field `namespace`. */
+  group: string;
+  /** Asks the leader for its revision. */
+  newest: () => Promise<bigint>;
+  /** Whether the revision of `begin` is known to exist. */
+  isConfirmed: boolean;
+};
 type Link = { client: Client; streams: number; openedAt: number };
-/** With a `member`, the node at the address relays the stream to it. */
-type Route = { address: string; member?: string };
 
 export class Feeds {
+  /** The groups that have watches. */
+  readonly groups = new Map<string, GroupFeeds>();
+  /** Selects the address for new streams. It is random, so that clients spread over the nodes. */
+  turn = randomInt(1 << 16);
   private readonly links = new Map<string, Link>();
-  /** Selects the address for new watches. It is random, so that clients spread over the nodes. */
-  private turn = randomInt(1 << 16);
 
   /** With `isBackground`, neither the streams nor their timers keep the program running. */
   constructor(
-    private readonly nodes: Nodes,
-    private readonly options = { isBackground: false },
+    readonly nodes: Nodes,
+    readonly options = { isBackground: false },
   ) {}
 
-  /**
-   * Yields each revision whole and once. One without changes reports the beginning, or progress.
-   * `newest` asks the leader for its revision. The `deadline` is for the beginning. After
-   * `signal`, this throws its reason.
-   */
-  async *follow(
-    request: Request,
-    newest: () => Promise<bigint>,
-    deadline: number,
-    signal: AbortSignal,
-  ) {
-    const [{ begin }, cluster] = [request, { id: "" }];
-    let [turn, attempts, isReached] = [this.turn, 0, false];
-    for (let redirect: Route | undefined; ;) {
-      const addresses = this.nodes.entrances;
-      const route = redirect ?? { address: addresses[turn % addresses.length] };
-      const rounds = Math.min(Math.floor(attempts++ / addresses.length), 3);
-      const beginMs = Math.min(BEGIN_MS << rounds, deadline - performance.now());
-      try {
-        for await (const changes of this.read(route, request, cluster, beginMs, signal)) {
-          if (attempts && !redirect) this.turn = turn;
-          if (changes.revision > begin.afterRevision) begin.afterRevision = changes.revision;
-          [deadline, attempts, isReached] = [Infinity, 0, true];
-          yield { ...changes, revision: begin.afterRevision };
-        }
-      } catch (error) {
-        signal.throwIfAborted();
-        if (!(error instanceof KvorumError)) throw error;
-        const { reason, retryMs, metadata } = error;
-        const mayHaveNewToken = reason === "UNAUTHENTICATED" && !attempts;
-        if (retryMs === undefined && !PASSING.includes(reason) && !mayHaveNewToken) throw error;
-        if (reason === "FUTURE_REVISION" && !isReached) {
-          isReached = begin.afterRevision <= (await newest()); // If so, the node only lags.
-          if (!isReached) throw error;
-        }
-        const isRedirected = reason === "NOT_LEADER" && metadata.leader && !redirect;
-        const isDirect = addresses.includes(metadata.address);
-        const leader = isDirect
-          ? { address: metadata.address }
-          : { ...route, member: metadata.leader };
-        redirect = isRedirected ? leader : undefined;
-        if (redirect) continue;
-        turn += 1;
-        const ms = Math.min(MIN_PAUSE_MS * 2 ** attempts, MAX_PAUSE_MS) * (0.5 + Math.random() / 2);
-        const pauseMs = Math.max(ms, reason === "OVERLOADED" ? retryMs! : 0);
-        if (performance.now() + pauseMs >= deadline) {
-          const message = `no node has begun the watch in time: ${error.message}`;
-          throw clientError(reason, message, { isOutage: true, metadata });
-        }
-        const ref = !this.options.isBackground;
-        await sleep(pauseMs, undefined, { signal, ref }).catch(() => signal.throwIfAborted());
-      }
-    }
-  }
-
-  /** Passes on the revisions of one stream, and throws why it has ended. */
-  private async *read(
-    { address, member }: Route,
-    { begin, group }: Request,
-    cluster: { id: string },
-    beginMs: number,
-    signal: AbortSignal,
-  ): AsyncGenerator<Changes> {
+  /** Returns a watch that has begun before the deadline. After `signal`, it throws its reason. */
+  async open(request: Request, deadline: number, signal: AbortSignal): Promise<Feed> {
     signal.throwIfAborted();
-    const metadata = metadataOf(this.nodes.dialer.readToken());
-    metadata.set("kvorum-redirect", "true");
-    metadata.set("kvorum-namespace", group);
-    if (member) metadata.set("kvorum-member", member);
-    if (this.options.isBackground) markAsBackground(metadata);
-    const link = this.link(address);
-    const { path, requestSerialize, responseDeserialize } = WatchService.watch;
-    const stream = untraced(() =>
-      link.client.makeBidiStreamRequest(path, requestSerialize, responseDeserialize, metadata),
-    );
-    const failure = (problem: string) =>
-      serviceError(status.UNAVAILABLE, `the node at ${address} ${problem}`);
-    let [isOpen, isFaulty] = [true, false];
-    // An abort also ends a watch that nobody reads, whose generator is suspended.
-    const end = () => {
-      if (!isOpen) return;
-      isOpen = false;
-      stream.cancel();
-      this.release(address, link, isFaulty);
-    };
-    signal.addEventListener("abort", end);
-    stream.on("error", () => {}); // The loop gets the errors that matter.
-    const leave = () => stream.destroy(failure("is silent"));
-    // The stream keeps the program running, so the timers need not.
-    let timer = setTimeout(leave, Math.max(beginMs, 1)).unref();
-    try {
-      stream.write({ begin });
-      const parts: Changes[] = [];
-      for await (const response of stream as AsyncIterable<WatchResponse>) {
-        clearTimeout(timer); // The time of the caller does not count.
-        if (response.clusterId) {
-          if (!this.nodes.identity.accepts(response, true))
-            throw failure("belongs to another cluster");
-          if ((cluster.id ||= response.clusterId) !== response.clusterId) throw restored();
-        }
-        for (const update of response.updates) {
-          const changes = assemble(update, parts);
-          if (changes) yield changes;
-          signal.throwIfAborted();
-        }
-        timer = setTimeout(leave, SILENT_INTERVALS * begin.progressIntervalMs).unref();
-      }
-      throw failure("has ended the stream");
-    } catch (thrown) {
-      if (signal.aborted || thrown instanceof KvorumError) throw thrown;
-      const error = new KvorumError(thrown as ServiceError);
-      isFaulty = error.retryMs !== undefined && error.reason !== "NOT_LEADER";
-      throw error;
-    } finally {
-      clearTimeout(timer);
-      signal.removeEventListener("abort", end);
-      end();
-    }
+    const group = this.groups.get(request.group) ?? new GroupFeeds(this, request.group);
+    this.groups.set(request.group, group);
+    const feed = new Feed(group, request.begin, request.newest, request.isConfirmed);
+    signal.addEventListener("abort", () => feed.abort(signal.reason));
+    const giveUp = () => feed.hasBegun || feed.fail(notBegun(feed.obstacle));
+    const timer = setTimeout(giveUp, Math.max(deadline - performance.now(), 1)).unref();
+    group.place(feed);
+    await feed.next().finally(() => clearTimeout(timer));
+    return feed;
   }
 
-  private link(address: string): Link {
+  link(address: string): Link {
     const dial = () => this.nodes.dialer.dial(address);
     const link = this.links.get(address) ?? {
       client: dial(),
@@ -177,7 +78,7 @@ export class Feeds {
   }
 
   /** After a fault, the next stream connects again, because a Service may have a better node. */
-  private release(address: string, link: Link, isFaulty: boolean): void {
+  release(address: string, link: Link, isFaulty: boolean): void {
     link.streams -= 1;
     const forget = () => this.links.get(address) === link && this.links.delete(address);
     if (isFaulty && performance.now() - link.openedAt >= MIN_CONNECTION_AGE_MS) forget();
@@ -195,24 +96,143 @@ export class Feeds {
   }
 }
 
-/** Returns the revision that is complete with this update. `parts` keeps an incomplete one. */
-function assemble(update: WatchUpdate, parts: Changes[]): Changes | undefined {
-  if (update.ended) throw errorOfReply(update.ended);
-  const mark = update.begun ?? update.progress;
-  if (mark) return { revision: mark.revision, logTimeMs: 0n, changes: [], partial: false };
-  if (!update.changes) return undefined;
-  parts.push(update.changes);
-  if (update.changes.partial) return undefined;
-  const changes: Changes["changes"] = [];
-  for (const change of parts.splice(0).flatMap((part) => part.changes)) {
-    const record = changes.at(-1)?.record;
-    if (change.continued) record!.value = Buffer.concat([record!.value, change.record!.value]);
-    else changes.push(change);
+/** The watches of one group. */
+class GroupFeeds implements FeedOwner, StreamOwner {
+  private readonly feeds = new Set<Feed>();
+  private readonly streams = new Map<FeedStream, Link>();
+  /** The watches that need a stream, in the order of their turns. */
+  private readonly waiting = new Set<Feed>();
+  private retrying?: AbortController;
+  /** The last failure that `retryAll` has not handled yet. */
+  private failed?: { route: Route; error: KvorumError };
+  /** A watch whose revision a node has not reached, until the leader is asked. */
+  private doubted?: Feed;
+  private attempts = 0;
+
+  constructor(
+    private readonly all: Feeds,
+    readonly group: string,
+  ) {}
+
+  get beginMs(): number {
+    const rounds = this.attempts && Math.floor(this.attempts / this.all.nodes.entrances.length);
+    return BEGIN_MS << Math.min(rounds, 3);
   }
-  return { ...update.changes, changes };
+
+  get isBackground(): boolean {
+    return this.all.options.isBackground;
+  }
+
+  place(feed: Feed): void {
+    this.feeds.add(feed);
+    this.add([feed]);
+  }
+
+  forget(feed: Feed): void {
+    this.waiting.delete(feed);
+    if (!this.feeds.delete(feed) || this.feeds.size) return;
+    this.all.groups.delete(this.group);
+    this.retrying?.abort(); // Its timer would keep the program running.
+  }
+
+  accepts(first: WatchResponse): boolean {
+    return this.all.nodes.identity.accepts(first, true);
+  }
+
+  retry(feeds: Feed[], route: Route, error: KvorumError): void {
+    if (route.address === this.address) this.all.turn += 1;
+    if (error.reason === "FUTURE_REVISION") this.doubted = feeds[0];
+    this.failed = { route, error };
+    for (const feed of feeds) {
+      feed.obstacle = error;
+      if (!feed.isPaused) this.waiting.add(feed); // A paused one returns when it was read.
+    }
+    if (this.retrying) return;
+    const { signal } = (this.retrying = new AbortController());
+    void outsideTransaction(() => this.retryAll(signal));
+  }
+
+  onClose(stream: FeedStream, isFaulty: boolean): void {
+    this.all.release(stream.route.address, this.streams.get(stream)!, isFaulty);
+    this.streams.delete(stream);
+  }
+
+  private get address(): string {
+    const addresses = this.all.nodes.entrances;
+    return addresses[this.all.turn % addresses.length];
+  }
+
+  /** Adds the watches to a stream, and returns it. Undefined if they have failed instead. */
+  private add(feeds: Feed[], route?: Route): FeedStream | undefined {
+    try {
+      const stream = this.choose(route);
+      for (const feed of feeds) stream.add(feed);
+      return stream;
+    } catch (error) {
+      for (const feed of feeds) feed.fail(error);
+      return undefined;
+    }
+  }
+
+  /** A stream has the token with which it was opened, so a new token needs a new stream. */
+  private choose(redirect?: Route): FeedStream {
+    const token = this.all.nodes.dialer.readToken();
+    const open = [...this.streams.keys()].filter((stream) => stream.token === token);
+    const route = redirect ??
+      open.find((stream) => !stream.hasRefused)?.route ?? { address: this.address };
+    const { address, member } = route;
+    const known = open.find((one) => one.route.address === address && one.route.member === member);
+    if (known) return known;
+    const link = this.all.link(address);
+    const stream = new FeedStream(this, route, token, link.client);
+    this.streams.set(stream, link);
+    return stream;
+  }
+
+  /** Tries the nodes until no watch waits. */
+  private async retryAll(signal: AbortSignal): Promise<void> {
+    const ref = !this.isBackground;
+    for (let redirect: Route | undefined; this.waiting.size;) {
+      const { failed } = this;
+      redirect = failed && !redirect ? this.redirect(failed.route, failed.error) : undefined;
+      if (!failed) this.attempts = 0;
+      const pauseMs = failed && !redirect ? this.pauseMs(failed.error) : 0;
+      // Without a pause, the stream still has to pass on the rest of its message first.
+      await (pauseMs && sleep(pauseMs, undefined, { signal, ref }).catch(() => {}));
+      await this.checkDoubted();
+      this.failed = undefined; // The pause has covered those that have arrived meanwhile.
+      const batch = this.waiting.values().take(BATCH_WATCHES).toArray();
+      for (const feed of batch) this.waiting.delete(feed);
+      if (batch.length) await this.add(batch, redirect)?.waitFor(batch);
+    }
+    [this.retrying, this.attempts] = [undefined, 0];
+  }
+
+  /** Returns the route to the leader if the error names one. */
+  private redirect(route: Route, { reason, metadata }: KvorumError): Route | undefined {
+    if (reason !== "NOT_LEADER" || !metadata.leader) return undefined;
+    const isDirect = this.all.nodes.entrances.includes(metadata.address);
+    return isDirect ? { address: metadata.address } : { ...route, member: metadata.leader };
+  }
+
+  private pauseMs({ reason, retryMs }: KvorumError): number {
+    const ms = Math.min(MIN_PAUSE_MS * 2 ** this.attempts++, MAX_PAUSE_MS);
+    return Math.max(ms * (0.5 + Math.random() / 2), reason === "OVERLOADED" ? retryMs! : 0);
+  }
+
+  /** Ends the waiting watches whose revision even the leader has not reached. */
+  private async checkDoubted(): Promise<void> {
+    const { doubted } = this;
+    if (!doubted) return;
+    this.doubted = undefined;
+    const feeds = [...this.waiting]; // A watch that joins later can be ahead of the answer.
+    const newest = await doubted.newest().catch(() => {}); // The next refusal repeats the check.
+    if (newest !== undefined) for (const feed of feeds) feed.checkReached(newest);
+  }
 }
 
-function restored(): KvorumError {
-  const advice = "read the current data, and start a new watch";
-  return clientError("COMPACTED", `the cluster was restored without the history: ${advice}`);
+function notBegun(obstacle?: KvorumError): KvorumError {
+  const { reason = "UNAVAILABLE", message = "the node is silent", metadata } = obstacle ?? {};
+  const text = `no node has begun the watch in time: ${message}`;
+  return clientError(reason, text, { isOutage: true, metadata });
 }

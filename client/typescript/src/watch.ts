@@ -5,8 +5,14 @@ import { outsideTransaction } from "./transaction-guard.js";
 import type { Kvorum } from "./client.js";
 import { entryOf, fromUtf8, serializable, utf8 } from "./encoding.js";
 import { clientError } from "./errors.js";
+import type { Feed } from "./feed.js";
 import type { Feeds } from "./feeds.js";
-import { BeginWatch, type Changes, Change_Kind } from "./generated/kvorumpb/v1/watch.js";
+import {
+  BeginWatch,
+  type Change,
+  type Changes,
+  Change_Kind,
+} from "./generated/kvorumpb/v1/watch.js";
 import { keyOfPrefix, partitionOf } from "./partitions.js";
 import { following } from "./signals.js";
 import { performance } from "./timers.js";
@@ -35,17 +41,23 @@ export type KeyChange<T> = { key: string; revision: bigint } & (
 );
 export type Revision<T> = { revision: bigint; changes: KeyChange<T>[] };
 
+/** Ends the watches that have begun, and to which the program no longer refers. */
+const dropped = new FinalizationRegistry((stop: AbortController) => stop.abort());
+
 /**
  * Reports each change once, also if nodes fail. A loop throws an error with the reason COMPACTED
- * if its next change has left the history. The watch ends with its loop.
+ * if its next change has left the history. If a value cannot be read, the loop throws at the end of
+ * that commit, and `revision` is after it. The watch ends with its loop.
  */
-export class Watch<T = unknown> implements AsyncIterable<KeyChange<T>> {
+export class Watch<T = unknown>
+  implements AsyncIterable<KeyChange<T>>, AsyncDisposable, Disposable
+{
   /** The last revision that was reported completely. Pass it as `since` to continue there. */
   revision?: bigint;
   private readonly options: WatchOptions;
   private readonly closed = new AbortController();
   private stop?: AbortController;
-  private feed?: Promise<AsyncGenerator<Changes>>;
+  private feed?: Promise<Feed>;
   private hasLoop = false;
 
   constructor(
@@ -67,24 +79,13 @@ export class Watch<T = unknown> implements AsyncIterable<KeyChange<T>> {
     return this;
   }
 
-  async *[Symbol.asyncIterator](): AsyncGenerator<KeyChange<T>, void> {
-    for await (const { revision, changes } of this.read()) {
-      if (!changes.length) this.revision = revision;
-      for (const change of changes) {
-        if (this.closed.signal.aborted) return;
-        if (change === changes.at(-1)) this.revision = revision;
-        yield change;
-      }
-    }
+  [Symbol.asyncIterator](): AsyncGenerator<KeyChange<T>, void> {
+    return this.closedBy(this.eachChange());
   }
 
   /** Yields the changes of each commit together. With `progress`, it also yields empty lists. */
-  async *revisions(given?: OptionsOf<typeof REVISIONS>): AsyncGenerator<Revision<T>, void> {
-    const { progress } = REVISIONS(given);
-    for await (const next of this.read()) {
-      this.revision = next.revision;
-      if (progress || next.changes.length) yield next;
-    }
+  revisions(given?: OptionsOf<typeof REVISIONS>): AsyncGenerator<Revision<T>, void> {
+    return this.closedBy(this.eachRevision(given));
   }
 
   /** Ends the watch. Its loop ends without an error. */
@@ -92,10 +93,56 @@ export class Watch<T = unknown> implements AsyncIterable<KeyChange<T>> {
     this.closed.abort();
   }
 
-  private async open(): Promise<AsyncGenerator<Changes>> {
+  /** Closes the watch at the end of a block with `using`. */
+  [Symbol.dispose](): void {
+    this.close();
+  }
+
+  /** Closes the watch at the end of a block with `await using`. */
+  async [Symbol.asyncDispose](): Promise<void> {
+    this.close();
+  }
+
+  /** A generator queues `return` and `throw` behind a `next` that waits for a change. */
+  private closedBy<R>(loop: AsyncGenerator<R, void>): AsyncGenerator<R, void> {
+    const [finish, fail] = [loop.return.bind(loop), loop.throw.bind(loop)];
+    loop.return = (value) => {
+      this.close();
+      return finish(value);
+    };
+    loop.throw = (error) => {
+      this.close();
+      return fail(error);
+    };
+    return loop;
+  }
+
+  private async *eachChange(): AsyncGenerator<KeyChange<T>, void> {
+    for await (const { revision, changes, errors } of this.read()) {
+      for (const change of changes) {
+        if (this.closed.signal.aborted) return;
+        if (change === changes.at(-1) && !errors.length) this.revision = revision;
+        yield change;
+      }
+      this.revision = revision;
+      throwAll(errors);
+    }
+  }
+
+  private async *eachRevision(given?: object): AsyncGenerator<Revision<T>, void> {
+    const { progress } = REVISIONS(given);
+    for await (const { revision, changes, errors } of this.read()) {
+      this.revision = revision;
+      throwAll(errors);
+      if (progress || changes.length) yield serializable({ revision, changes });
+    }
+  }
+
+  private async open(): Promise<Feed> {
     const { key, prefix, puts = true, progressIntervalMs = 5_000 } = this.options;
     this.stop = following(this.closed.signal, this.kv.closing, this.options.signal);
     const { signal } = this.stop;
+    dropped.register(this, this.stop);
     const selection = key === undefined ? { prefix: utf8(prefix!) } : { key: utf8(key) };
     try {
       const [kv, deadline] = [this.kv.within({ signal }), performance.now() + this.kv.timeoutMs];
@@ -110,13 +157,12 @@ export class Watch<T = unknown> implements AsyncIterable<KeyChange<T>> {
       const covered = selection.key ?? utf8(prefix || "\0");
       const newest = async () => (await kv.read({ key: covered })).revision;
       // The node of the watch may lag, and would report writes that were acknowledged before.
+      const isConfirmed = this.revision === undefined;
       const afterRevision = (this.revision ??= await newest());
-      const fields = { watchId: 1n, ...selection, noPuts: !puts, progressIntervalMs };
+      const fields = { ...selection, noPuts: !puts, progressIntervalMs };
       const begin = { ...BeginWatch.create(fields), afterRevision };
-      const request = { begin, group: kv.space.reference(partition) };
-      const feed = this.feeds.follow(request, newest, deadline, signal);
-      await feed.next();
-      return feed;
+      const request = { begin, group: kv.space.reference(partition), newest, isConfirmed };
+      return await this.feeds.open(request, deadline, signal);
     } catch (error) {
       const thrown = signal.aborted ? signal.reason : error;
       this.stop.abort();
@@ -124,12 +170,12 @@ export class Watch<T = unknown> implements AsyncIterable<KeyChange<T>> {
     }
   }
 
-  private async *read(): AsyncGenerator<Revision<T>, void> {
+  private async *read(): AsyncGenerator<Decoded<T>, void> {
     if (this.hasLoop) throw new TypeError("a watch has one loop: continue with a new watch");
     this.hasLoop = true;
     try {
       await this.begin();
-      for await (const changes of await this.feed!) yield this.decode(changes);
+      for (const feed = await this.feed!; ;) yield this.decodeAll(await feed.next());
     } catch (error) {
       if (!this.closed.signal.aborted) this.kv.space.rethrow(error);
     } finally {
@@ -137,18 +183,35 @@ export class Watch<T = unknown> implements AsyncIterable<KeyChange<T>> {
     }
   }
 
-  private decode({ revision, changes }: Changes): Revision<T> {
-    const { type = "json" } = this.options;
-    const decoded = changes.map(({ kind, key: bytes, record }): KeyChange<T> => {
-      const key = fromUtf8(bytes);
-      if (!record)
-        return { kind: kind === Change_Kind.EXPIRE ? "expire" : "delete", key, revision };
-      const { value } = type === "json" ? entryOf({ ...record, key: bytes }) : record;
-      const read = type === "text" ? fromUtf8(record.value) : value;
-      return { kind: "put", key, value: read as T, revision };
-    });
-    return serializable({ revision, changes: decoded.map(serializable) });
+  private decodeAll({ revision, changes }: Changes): Decoded<T> {
+    const decoded: Decoded<T> = { revision, changes: [], errors: [] };
+    for (const change of changes) {
+      try {
+        decoded.changes.push(serializable(this.decode(change, revision)));
+      } catch (error) {
+        decoded.errors.push(error);
+      }
+    }
+    return decoded;
+  }
+
+  private decode({ kind, key: bytes, record }: Change, revision: bigint): KeyChange<T> {
+    const [key, { type = "json" }] = [fromUtf8(bytes), this.options];
+    if (!record) return { kind: kind === Change_Kind.EXPIRE ? "expire" : "delete", key, revision };
+    let value: unknown;
+    if (type === "json") value = entryOf({ ...record, key: bytes }).value;
+    // Several watches can have the same record, and a reader may change its bytes.
+    else value = type === "text" ? fromUtf8(record.value) : Buffer.from(record.value);
+    return { kind: "put", key, value: value as T, revision };
   }
 }
 
+/** A commit, with an error in place of each change that cannot be read. */
+type Decoded<T> = Revision<T> & { errors: unknown[] };
+
 const REVISIONS = options({ progress: boolean });
+
+function throwAll(errors: unknown[]): void {
+  if (errors.length === 1) throw errors[0];
+  if (errors.length) throw new AggregateError(errors, `${errors[0]}, and further values`);
+}

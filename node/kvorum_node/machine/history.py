@@ -43,6 +43,10 @@ class History:
             at, number = layout.split_history_key(stored)
             yield PastEvent(at, number, *layout.decode_event(event))
 
+    def time_of(self, revision: int) -> int:
+        """The log time at which a revision was written. 0 if the history has no event of it."""
+        return time_of(self._tables, revision)
+
     def put_at(self, key: bytes, revision: int) -> bytes | None:
         """The stored record that was written at the revision, or None if it has been deleted.
 

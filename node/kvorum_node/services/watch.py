@@ -16,11 +16,12 @@ from typing import Any
 import grpc
 import grpc.aio
 
+from kvorum import limits
 from kvorum._base.network.relaying import ACCEPTS_REDIRECTS
 from kvorum._base.protocol import namespaces
 from kvorum._base.protocol.partitions import partition_of_watch
 from kvorum._base.protocol.status import to_status
-from kvorum.errors import KvorumError, PermissionDenied, Unavailable
+from kvorum.errors import InvalidArgument, KvorumError, PermissionDenied, Unavailable
 from kvorum_node.access.audit import Audit
 from kvorum_node.access.authorizer import Authorizer, Caller
 from kvorum_node.access.calls import require_watch
@@ -86,7 +87,7 @@ class _Rpc:
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._error: BaseException | None = None
         self._writing = asyncio.Lock()
-        self._has_written = False
+        self._has_read = self._has_written = False
 
     async def serve(self, requests: Requests) -> None:
         """Serve the watches until the stream ends. Raise the `KvorumError` that has ended it."""
@@ -134,22 +135,39 @@ class _Rpc:
     async def _read(self, requests: Requests) -> None:
         """Process the requests of the client. The watches continue after the last request."""
         async for request in requests:
-            begin = request.begin
-            watch_id = begin.watch_id or request.end.watch_id or request.progress.watch_id
-            part = next((part for part in self._parts.values() if watch_id in part), None)
-            if part is None and begin.namespace:
-                try:
-                    part = await self._part_for(begin)
-                except KvorumError as error:
-                    ended = watch_pb2.WatchUpdate(watch_id=watch_id, ended=to_status(error))
-                    await self._send(watch_pb2.WatchResponse(updates=[ended]))
-                    continue
-            await (self._own if part is None else part).handle(request)
-            if part is not None and part.is_closed and part is not self._own:
-                raise Unavailable("a replica has moved while a watch began: begin it again")
+            if request.shared and not self._has_read:
+                self._own.is_shared = True
+            self._has_read = True
+            batch = request.batch.requests if request.HasField("batch") else (request,)
+            if len(batch) > limits.MAX_WATCH_UPDATES:
+                raise InvalidArgument(
+                    f"a batch has {len(batch):,} requests: send up to {limits.MAX_WATCH_UPDATES}"
+                )
+            for one in batch:
+                await self._handle(one)
+
+    async def _handle(self, request: watch_pb2.WatchRequest) -> None:
+        begin = request.begin
+        watch_id = begin.watch_id or request.end.watch_id or request.progress.watch_id
+        part = next((part for part in self._parts.values() if watch_id in part), None)
+        if part is None and begin.namespace:
+            try:
+                part = await self._part_for(begin)
+            except KvorumError as error:
+                ended = watch_pb2.WatchUpdate(watch_id=watch_id, ended=to_status(error))
+                await self._send(watch_pb2.WatchResponse(updates=[ended]))
+                return
+        await (self._own if part is None else part).handle(request)
+        if part is not None and part.is_closed and part is not self._own:
+            raise Unavailable("a replica has moved while a watch began: begin it again")
 
     async def _part_for(self, begin: watch_pb2.BeginWatch) -> WatchStream:
         """Find the group of a watch that names a namespace, and remove the name."""
+        if self._own.is_shared:
+            raise InvalidArgument(
+                "a watch on a shared stream cannot name a namespace: name it in the metadata"
+                f" {namespaces.METADATA} of the stream"
+            )
         groups: Sequence[GroupId] = (DEFAULT_GROUP,)
         if begin.namespace != namespaces.DEFAULT:
             groups = await self._node.gate.resolve(begin.namespace, self._caller, [_METHOD])
@@ -181,6 +199,7 @@ class _Rpc:
                 self._has_written = True
                 response.cluster_id = self._node.cluster_id
                 response.group = self._group
+                response.shared = self._own.is_shared
                 response.directories.update(self._node.announcer.directories())
                 response.member_count = len(self._node.replica.group.addresses)
             await self._context.write(response)

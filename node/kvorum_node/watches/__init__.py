@@ -12,6 +12,7 @@ The modules, in the order to read them:
     updates.py      converts a revision to updates, from the cache or from history
     cache.py        the changes of the newest revisions
     stream.py       the watches of one client, and the messages for it
+    repeats.py      lets the watches of a shared stream use the same update in a message
 
 Rules:
 

@@ -9,7 +9,7 @@ happen between two of its calls, on the same thread.
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final
 
 from kvorum import limits
@@ -31,13 +31,22 @@ from kvorum_node.storage.layout import EventKind
 from kvorum_node.watches.cache import Cache, size_of
 from kvorum_node.watches.catching_up import CatchingUp
 from kvorum_node.watches.selection import Index
-from kvorum_node.watches.stream import Authorize, Report, WatchStream
+from kvorum_node.watches.stream import ACTIVE_SECONDS, Authorize, Report, WatchStream
 from kvorum_node.watches.updates import add_changes, compacted
 from kvorum_node.watches.watch import State, Watch, WatchBudget
-from kvorumpb.v1.watch_pb2 import BeginWatch, Progress, WatchBegun, WatchResponse, WatchUpdate
+from kvorumpb.v1.watch_pb2 import (
+    BeginWatch,
+    Progress,
+    WatchBegun,
+    WatchResponse,
+    WatchUpdate,
+)
 
 PATIENCE_SECONDS: Final = 1.0
 """How long a watch may wait for a revision that this node has not reached yet."""
+_SIGN_OF_LIFE_SECONDS: Final = 0.2
+"""When a shared stream shows that it works during this wait. Its client would otherwise take the
+node for frozen, and move all its watches."""
 
 LEADER_CHECK_SECONDS: Final = limits.DEFAULT_PROGRESS_INTERVAL_MS / 1000
 _LEADER_CHECKS: Final = 3
@@ -50,7 +59,6 @@ _REPORTS_PER_ITERATION: Final = 2
 """After a pause, the reports of thousands of streams are due together. gRPC needs several
 iterations of the event loop to accept one call, so long iterations would keep new watches out."""
 
-_ACTIVE_SECONDS: Final = 0.1
 _MIN_PAUSE_SECONDS: Final = 0.0015
 _MAX_PAUSE_SECONDS: Final = 0.048
 """The maximum is a power of two times the minimum, so that all pauses can end at common times."""
@@ -80,7 +88,8 @@ class WatchHub:
         """
         self._machine = machine
         self.connected: Final = connected
-        self._fail = fail
+        self._on_failure = fail
+        self._has_failed = False
         self._stats = stats or Stats()
         self._revision = machine.revision
         """The newest revision of the machine."""
@@ -112,7 +121,7 @@ class WatchHub:
         """The streams that have sent a message recently, and when. The latest is the last."""
         self._budget = WatchBudget()
         self._cache = Cache()
-        self._catching_up = CatchingUp(machine, caught_up=self._caught_up, fail=fail)
+        self._catching_up = CatchingUp(machine, caught_up=self._caught_up, fail=self._fail)
         self._refusal: KvorumError | None = None
         self._closed: KvorumError | None = None
 
@@ -241,8 +250,11 @@ class WatchHub:
             self._check_leader(0)
         if after > newest:
             watch.state = State.EARLY
-            self._early[watch] = asyncio.get_running_loop().call_later(
-                PATIENCE_SECONDS, self._on_early_timeout, watch
+            call_later = asyncio.get_running_loop().call_later
+            self._early[watch] = (
+                call_later(_SIGN_OF_LIFE_SECONDS, self._on_early_wait, watch)
+                if stream.is_shared
+                else call_later(PATIENCE_SECONDS, self._on_early_timeout, watch)
             )
         else:
             self._start(watch)
@@ -279,12 +291,20 @@ class WatchHub:
         except StorageError as error:
             self._fail(error)
             raise
-        self._stats.revisions_sent += pending - len(watch.pending)
+        self._note_sent(watch, pending - len(watch.pending))
+        return size
+
+    def finish_revision(self, watch: Watch) -> None:
+        """Count the next revision as sent, because the update of another watch contains it."""
+        watch.finish()
+        self._note_sent(watch, 1)
+
+    def _note_sent(self, watch: Watch, revisions: int) -> None:
+        self._stats.revisions_sent += revisions
         if watch.state is State.FULL and watch.has_room and watch.ended is None:
             self._catching_up.add(watch)
         if not watch.pending:
             self._offer_progress(watch)
-        return size
 
     def request_progress(self, watch: Watch, revision: int) -> None:
         """Let the watch report its progress until it has reached the revision."""
@@ -316,7 +336,37 @@ class WatchHub:
         if watch in self._asking and self._asking[watch] <= revision:
             del self._asking[watch]
         watch.reported = revision
-        return Progress(revision=revision, log_time_ms=self._machine.log_time_ms)
+        return self._progress_at(revision)
+
+    def shared_progress(self, watches: Iterable[Watch]) -> tuple[Progress, list[Watch]]:
+        """The position of the live watches, and those of the watches that have not reached it."""
+        revision, live, behind = self._noted, State.LIVE, list[Watch]()
+        for watch in watches:
+            if watch.pending or watch.state is not live:
+                behind.append(watch)
+            elif watch.reported < revision:
+                watch.reported = revision
+        return self._progress_at(revision), behind
+
+    def add_times(self, begun: WatchBegun) -> None:
+        """Add the times by which a client recognizes its history. This reads the state."""
+        begun.log_time_ms = self._time_of(begun.revision)
+        begun.next_log_time_ms = self._time_of(begun.revision + 1)
+
+    def _progress_at(self, revision: int) -> Progress:
+        """Clients recognize their history by the time, so it must not follow the next revision."""
+        next_ms = self._time_of(revision + 1)
+        return Progress(revision=revision, log_time_ms=next_ms or self._machine.log_time_ms)
+
+    def _time_of(self, revision: int) -> int:
+        """The log time at which a revision was written. 0 if the history does not have it."""
+        if revision > self._machine.revision:
+            return 0
+        try:
+            return self._machine.read_history().time_of(revision)
+        except StorageError as error:
+            self._fail(error)
+            return 0
 
     def close(self, why: str) -> None:
         """End all watches with ShuttingDown, and refuse new ones."""
@@ -349,7 +399,7 @@ class WatchHub:
         now, active = asyncio.get_running_loop().time(), self._active_streams
         active[stream] = now
         active.move_to_end(stream)
-        while active[next(iter(active))] < now - _ACTIVE_SECONDS:
+        while active[next(iter(active))] < now - ACTIVE_SECONDS:
             active.popitem(last=False)
         pause = _MIN_PAUSE_SECONDS
         while pause < min(len(active) * _MIN_PAUSE_SECONDS, _MAX_PAUSE_SECONDS):
@@ -370,6 +420,12 @@ class WatchHub:
     def behind_count(self) -> int:
         """The number of watches that are reading history now."""
         return len(self._catching_up)
+
+    def _fail(self, error: Exception) -> None:
+        """Report the first error. Further reads can fail until the node has stopped."""
+        if not self._has_failed:
+            self._has_failed = True
+            self._on_failure(error)
 
     # States of a watch.
 
@@ -416,6 +472,12 @@ class WatchHub:
             if watch in self._watches:  # It may have ended during a pause.
                 watch.owner.end(watch, status)
             yield
+
+    def _on_early_wait(self, watch: Watch) -> None:
+        watch.owner.notify(WatchUpdate(watch_id=watch.id))
+        self._early[watch] = asyncio.get_running_loop().call_later(
+            PATIENCE_SECONDS - _SIGN_OF_LIFE_SECONDS, self._on_early_timeout, watch
+        )
 
     def _on_early_timeout(self, watch: Watch) -> None:
         del self._early[watch]

@@ -5,6 +5,12 @@ does not delay the others. The stream only reads more requests while the client 
 
 A message counts in the node's budget until the next one is requested. While memory is short,
 messages are small, and a stream with a larger change waits for its turn.
+
+On a *shared* stream, each watch has its own reader, and the client always reads the stream:
+
+- A watch pauses after MAX_UNREAD_WATCH_BYTES, until its reader has taken them.
+- All watches with the same progress interval get one report.
+- Answers, and the changes of a quiet watch, do not wait while a busy stream collects changes.
 """
 
 import asyncio
@@ -22,8 +28,15 @@ from kvorum.errors import InvalidArgument, KvorumError
 from kvorum_node import validation
 from kvorum_node.budget import SMALL_BYTES, Reservation, Share, give_up
 from kvorum_node.load import stalls
+from kvorum_node.watches.repeats import Repeats, next_content
 from kvorum_node.watches.watch import Watch
-from kvorumpb.v1.watch_pb2 import BeginWatch, WatchRequest, WatchResponse, WatchUpdate
+from kvorumpb.v1.watch_pb2 import (
+    BeginWatch,
+    WatchPaused,
+    WatchRequest,
+    WatchResponse,
+    WatchUpdate,
+)
 
 if TYPE_CHECKING:
     from kvorum_node.watches.hub import WatchHub
@@ -36,6 +49,15 @@ Report = Callable[[BeginWatch, KvorumError | None], None]
 
 _MAX_NOTICES: Final = 1_000
 """Maximum number of waiting notices. At this limit, the stream stops reading requests."""
+
+_MAX_REPEATS: Final = 2_048
+"""How often the updates of one message are used for further watches."""
+
+_REVISION_BYTES: Final = 256
+"""The memory that a client needs for an unread revision, in addition to its changes."""
+
+ACTIVE_SECONDS: Final = 0.1
+"""A stream or a watch is quiet if it has sent nothing for this time."""
 
 MEMORY_SECONDS = limits.MAX_CALL_TIMEOUT_MS / 1000
 """A watch that has waited this long for memory ends with Overloaded."""
@@ -52,6 +74,7 @@ class WatchStream:
     ) -> None:
         self.accepts_redirects = True
         """False if the client may know only this node. Late changes are then better than none."""
+        self.is_shared = False
         self.message_bytes = limits.MAX_WATCH_MESSAGE_BYTES
         """A message of this size gets no further changes."""
         self.memory: Final = budget.take(0)
@@ -69,9 +92,15 @@ class WatchStream:
         """The watches with changes to send, in the order of their turns."""
         self._due: OrderedDict[Watch, None] = OrderedDict()
         """The watches that must send their progress."""
+        self._due_intervals: dict[int, None] = {}
+        """The progress intervals for which a shared stream must send a report."""
         self._by_interval: dict[int, dict[Watch, None]] = {}
         self._timers: dict[int, asyncio.TimerHandle] = {}
         self._next_message_time = 0.0
+        self._filled_at = 0.0
+        """When the last message was created."""
+        self._hurry = asyncio.Event()
+        """Ends the pause before the next message."""
         self._filled = asyncio.Event()
         self._drained = asyncio.Event()
         self._drained.set()
@@ -96,6 +125,9 @@ class WatchStream:
             case "progress":
                 if (watch := self._watches.get(request.progress.watch_id)) is not None:
                     self._hub.request_progress(watch, request.progress.revision)
+            case "resume":
+                if (watch := self._watches.get(request.resume.watch_id)) is not None:
+                    self._resume(watch)
             case _:
                 raise InvalidArgument("the request has no field that this version knows")
         if len(self._notices) >= _MAX_NOTICES:
@@ -108,13 +140,14 @@ class WatchStream:
         while True:
             self.memory.release()
             if (wait := self._next_message_time - loop.time()) > 0 and not self.is_closed:
-                await asyncio.sleep(wait)
+                await self._collect(wait)
             while self._hub.sending.is_spent:  # noqa: ASYNC110 - until an iteration has time
                 await asyncio.sleep(0)
+            self._filled_at = loop.time()
             with self._hub.sending, stalls:
                 response = self._fill()
-            if response.updates:
-                if not self._ready:  # Otherwise the next message has enough updates already.
+            if response.updates or response.reports:
+                if not (self._ready or self._notices):  # Otherwise the next message is ready.
                     self._next_message_time = self._hub.next_message_time(self)
                 return response
             if self.is_closed:
@@ -124,6 +157,17 @@ class WatchStream:
             else:
                 self._filled.clear()
                 await self._filled.wait()
+
+    async def _collect(self, seconds: float) -> None:
+        """Wait for more changes, because a message costs much more than a change in it."""
+        if not self.is_shared:
+            await asyncio.sleep(seconds)
+        elif not self._hurry.is_set():
+            timer = asyncio.get_running_loop().call_later(seconds, self._hurry.set)
+            try:
+                await self._hurry.wait()
+            finally:
+                timer.cancel()
 
     async def poll(self) -> WatchResponse | None:
         """Like `next`, but return an empty message instead of waiting."""
@@ -166,18 +210,24 @@ class WatchStream:
 
     def mark_ready(self, watch: Watch) -> None:
         """Called when the watch has changes to send."""
-        self._ready[watch] = None
-        self._filled.set()
+        if not watch.is_paused:
+            self._ready[watch] = None
+            self._filled.set()
+            if watch.sent_at < self._filled_at - ACTIVE_SECONDS:
+                self._hurry.set()
 
     def mark_due(self, watch: Watch) -> None:
         """Called when the watch must send its progress."""
         self._due[watch] = None
         self._filled.set()
+        self._hurry.set()
 
     def notify(self, update: WatchUpdate) -> None:
         """Send this update before any changes."""
         self._notices.append(update)
         self._filled.set()
+        if not update.HasField("ended"):
+            self._hurry.set()
 
     def end(self, watch: Watch, status: Status) -> None:
         """End the watch immediately. Unsent changes are dropped."""
@@ -206,6 +256,12 @@ class WatchStream:
         self._by_interval.setdefault(watch.interval_ms, {})[watch] = None
         if watch.interval_ms not in self._timers:
             self._start_timer(watch.interval_ms)
+
+    def _resume(self, watch: Watch) -> None:
+        watch.is_paused, watch.unread_bytes = False, 0
+        if watch.pending or watch.ended is not None:
+            self.mark_ready(watch)
+            self._hurry.set()
 
     def _forget(self, watch: Watch) -> None:
         self._hub.remove(watch)
@@ -239,7 +295,10 @@ class WatchStream:
     def _on_interval(self, interval_ms: int) -> None:
         self._start_timer(interval_ms)
         if self._hub.connected():
-            self._due.update(self._by_interval[interval_ms])
+            if self.is_shared:
+                self._due_intervals[interval_ms] = None
+            else:
+                self._due.update(self._by_interval[interval_ms])
             self._filled.set()
 
     # Messages.
@@ -247,10 +306,16 @@ class WatchStream:
     def _fill(self) -> WatchResponse:
         """Create a message with the current updates, up to its maximum size."""
         response = WatchResponse()
+        self._hurry.clear()
         while self._notices and len(response.updates) < limits.MAX_WATCH_UPDATES:
-            response.updates.append(self._notices.popleft())
+            notice = self._notices.popleft()
+            if notice.HasField("begun"):
+                self._hub.add_times(notice.begun)
+            response.updates.append(notice)
         if len(self._notices) < _MAX_NOTICES:
             self._drained.set()
+        if self._notices:  # Nothing may overtake the notice that a watch has begun or ended.
+            return response
         if (request := self._request) is not None and request.done():
             if request.exception() is None:
                 self.memory.resize(request.result().size_bytes)
@@ -258,36 +323,73 @@ class WatchStream:
             self._request = None
         size, most = 0, limits.MAX_WATCH_MESSAGE_BYTES
         self.message_bytes = most if self._budget.has_room(most) else SMALL_BYTES
-        for _ in range(limits.MAX_WATCH_UPDATES):
-            if not self._ready or size >= self.message_bytes or self._request is not None:
+        repeats, turns = Repeats(response) if self.is_shared else None, 0
+        while self._ready and size < self.message_bytes and self._request is None:
+            repeated = 0 if repeats is None else repeats.count
+            if turns - repeated >= limits.MAX_WATCH_UPDATES or repeated >= _MAX_REPEATS:
                 break
             watch, _ = self._ready.popitem(last=False)
-            size += self._add_changes(watch, response)
+            size += self._take_turn(watch, response, repeats)
+            turns += 1
         self.memory.resize(size)
-        if self._due and not self._hub.connected():
+        self._add_progress(response)
+        return response
+
+    def _add_progress(self, response: WatchResponse) -> None:
+        if (self._due or self._due_intervals) and not self._hub.connected():
             self._due.clear()
+            self._due_intervals.clear()
             self._hub.postpone_progress()
+        for interval_ms in self._due_intervals:
+            shared, behind = self._hub.shared_progress(self._by_interval.get(interval_ms, ()))
+            response.reports.add(
+                progress_interval_ms=interval_ms,
+                progress=shared,
+                except_watch_ids=[watch.id for watch in behind],
+            )
+            self._due.update(dict.fromkeys(behind))
+        self._due_intervals.clear()
         while self._due and len(response.updates) < 2 * limits.MAX_WATCH_UPDATES:
             watch, _ = self._due.popitem(last=False)
             progress = self._hub.progress(watch)
             if progress is not None:
                 response.updates.append(WatchUpdate(watch_id=watch.id, progress=progress))
-        return response
 
-    def _add_changes(self, watch: Watch, response: WatchResponse) -> int:
+    def _take_turn(self, watch: Watch, response: WatchResponse, repeats: Repeats | None) -> int:
         """Add the next changes of a watch. Returns the approximate number of bytes."""
         size, before = 0, len(response.updates)
         if watch.pending:
             try:
-                size = self._hub.add_changes(watch, response)
+                if repeats is None:
+                    size = self._hub.add_changes(watch, response)
+                else:
+                    size = self._add_shared(watch, response, repeats)
             except KvorumError as error:
                 del response.updates[before:]
                 self._forget(watch)
                 response.updates.append(WatchUpdate(watch_id=watch.id, ended=to_status(error)))
                 return 0
-            if watch.pending:
+            if watch.pending and not watch.is_paused:
                 self._ready[watch] = None
         if not watch.pending and watch.ended is not None:
             self._forget(watch)
             response.updates.append(WatchUpdate(watch_id=watch.id, ended=watch.ended))
+        return size
+
+    def _add_shared(self, watch: Watch, response: WatchResponse, repeats: Repeats) -> int:
+        """Like `WatchHub.add_changes`, but use an equal update again, and pause the watch."""
+        size, updates, pending = 0, len(response.updates), len(watch.pending)
+        content, watch.sent_at = next_content(watch), self._filled_at
+        if (repeated_bytes := repeats.join(watch, content)) is not None:
+            self._hub.finish_revision(watch)
+            watch.unread_bytes += repeated_bytes
+        else:
+            size = self._hub.add_changes(watch, response)
+            if len(response.updates) > updates:
+                watch.unread_bytes += repeats.offer_last(watch, content)
+        if len(watch.pending) < pending:  # A reader can only take whole revisions.
+            watch.unread_bytes += _REVISION_BYTES
+            if watch.unread_bytes >= limits.MAX_UNREAD_WATCH_BYTES:
+                watch.is_paused = True
+                response.updates.add(watch_id=watch.id, paused=WatchPaused())
         return size

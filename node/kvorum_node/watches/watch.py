@@ -11,6 +11,7 @@ Its position in the sequence of revisions:
     ENDED      the hub has removed the watch
 """
 
+import math
 from enum import Enum, auto
 from typing import TYPE_CHECKING
 
@@ -48,6 +49,7 @@ class Watch:
         "ended",
         "id",
         "interval_ms",
+        "is_paused",
         "keys_only",
         "kinds",
         "offset",
@@ -58,7 +60,9 @@ class Watch:
         "reported",
         "scanned",
         "selection",
+        "sent_at",
         "state",
+        "unread_bytes",
     )
 
     def __init__(
@@ -87,6 +91,12 @@ class Watch:
         """The number of bytes of that event's values that have been sent."""
         self.ended: Status | None = None
         """The status with which the watch ends after all pending revisions have been sent."""
+        self.unread_bytes = 0
+        """On a shared stream: the size of the changes since the last pause."""
+        self.is_paused = False
+        """True until the client resumes the watch. Revisions are still added to `pending`."""
+        self.sent_at = -math.inf
+        """On a shared stream: when the watch has last sent changes, on the clock of the loop."""
 
     @property
     def is_full(self) -> bool:

@@ -233,19 +233,19 @@ def test_the_errors_of_watches_keep_no_connection(cluster: str) -> None:
     """One watch is sent to another node, and the other one ends with a status of gRPC."""
     program = """
 from unittest.mock import patch
-from kvorum._transport.cluster import watches
+from kvorum._transport.cluster import watch_stream
 
-def refuse_once(*_, add=watches.Assembly.add):
-    watches.Assembly.add = add
+def refuse_once(*_, add=watch_stream.Assembly.add):
+    watch_stream.Assembly.add = add
     raise kvorum.errors.NoLeader("watch at another node")
 
-watches.Assembly.add = refuse_once
+watch_stream.Assembly.add = refuse_once
 with kvorum.open_sync(target, timeout=30) as kv, kv.watch("a") as moved:
     forked(lambda: kv.add("a"))
     print(kv.add("a"), next(moved).entry.value)
     moved.close()
     try:
-        with patch.object(watches, "_METHOD", "/unknown/Method"):
+        with patch.object(watch_stream, "_METHOD", "/unknown/Method"):
             kv.watch("a").begin()
     except kvorum.KvorumError:
         forked(lambda: kv.add("a"))

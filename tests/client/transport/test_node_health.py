@@ -10,7 +10,7 @@ from kvorum import limits
 from kvorum._base.network import endpoint
 from kvorum._base.network.cluster_view import ClusterView
 from kvorum._base.network.endpoint import Endpoint, Health
-from kvorum._transport.cluster import patience, watches
+from kvorum._transport.cluster import patience, watch_stream
 from kvorum.patterns.shared.supervision import supervised
 from kvorumpb.v1.watch_pb2 import WatchBegun, WatchUpdate
 from tests.support.client.backends import backend_of
@@ -74,7 +74,7 @@ def test_later_watches_use_all_nodes_that_have_not_failed():
 @pytest.fixture
 async def nodes(clock_without_stalls, monkeypatch):
     """The nodes begin watches, but never report progress. Only the patience ends a wait."""
-    monkeypatch.setattr(watches, "BEGIN_SECONDS", 3600)
+    monkeypatch.setattr(watch_stream, "BEGIN_SECONDS", 3600)
     monkeypatch.setattr(limits, "DEFAULT_PROGRESS_INTERVAL_MS", limits.MAX_PROGRESS_INTERVAL_MS)
     async with WatchingNode("n1") as n1, WatchingNode("n2") as n2:
         for node in (n1, n2):
@@ -101,10 +101,9 @@ async def test_only_one_watch_waits_for_a_silent_node(nodes, kv):
 
 
 async def test_a_waiting_caller_moves_all_watches_away_from_a_frozen_node(nodes, kv):
-    async with kv.watch("idle", since=0):
-        backend_of(kv)._connections.cluster._has_watched = False
-        async with kv.watch("awaited", since=0) as watch, supervised(watch):
-            await eventually(lambda: len({begin.prefix for begin in nodes[1].begins}) == 2)
+    idle, awaited = kv.watch("idle", since=0), kv.watch("awaited", since=0)
+    async with idle, awaited, supervised(awaited):
+        await eventually(lambda: len({begin.prefix for begin in nodes[1].begins}) == 2)
 
 
 async def test_watches_leave_a_leader_that_calls_have_left(nodes, kv):

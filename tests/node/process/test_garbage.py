@@ -78,7 +78,7 @@ def test_one_gib_has_room_for_ten_thousand_watches_beside_all_other_memory() -> 
 async def test_a_watch_beyond_the_memory_is_refused_until_another_one_ends() -> None:
     async with NodeGroup(1) as nodes:
         memory = (await nodes.leader()).node.admission.watches
-        memory.maximum_bytes = 5 * (WATCH_STREAM_BYTES + WATCH_BYTES) // 2
+        memory.maximum_bytes = WATCH_STREAM_BYTES + 5 * WATCH_BYTES // 2
         async with kvorum.open(nodes[1].address, timeout=2) as kv, kv.watch("a") as first:
             async with kv.watch("b"):
                 with pytest.raises(kvorum.Overloaded, match="raise the setting memory_bytes"):

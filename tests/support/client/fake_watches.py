@@ -62,17 +62,26 @@ class WatchingNode(FakeNode):
         self.watch_script: WatchScript = as_asked
         self.begins: list[BeginWatch] = []
         self.asked: list[int] = []
-        self._queues: dict[asyncio.Queue[WatchResponse | None], int] = {}
-        """The responses to send on each stream, with the ID of its watch."""
+        self.requests: list[WatchRequest] = []
+        """All requests, as they have arrived."""
+        self.shares_streams = True
+        """False for a node of a version without shared streams."""
+        self._queues: dict[asyncio.Queue[WatchResponse | None], set[int]] = {}
+        """The responses to send on each stream, with the IDs of its watches."""
 
     @property
     def open_watches(self) -> int:
+        return sum(map(len, self._queues.values()))
+
+    @property
+    def open_streams(self) -> int:
         return len(self._queues)
 
-    def tell(self, *updates: WatchUpdate | KvorumError) -> None:
-        """Send the updates on all streams, in one message."""
-        for queue, watch_id in self._queues.items():
-            queue.put_nowait(_response(watch_id, updates))
+    def tell(self, *updates: WatchUpdate | KvorumError, only: int | None = None) -> None:
+        """Send the updates to all watches or `only` to one, in one message for each."""
+        for queue, ids in self._queues.items():
+            for watch_id in [one for one in ids if only in (None, one)]:
+                self._send(queue, watch_id, updates)
 
     def break_watches(self) -> None:
         for queue in self._queues:
@@ -89,34 +98,45 @@ class WatchingNode(FakeNode):
         return (*super().handlers(), watches)
 
     async def _watch(self, requests: AsyncIterator[WatchRequest], context: Context) -> None:
-        request = await anext(requests)
-        self.begins.append(request.begin)
         queue: asyncio.Queue[WatchResponse | None] = asyncio.Queue()
-        self._queues[queue] = request.begin.watch_id
-        updates = self.watch_script(request.begin)
-        if updates:
-            queue.put_nowait(_response(request.begin.watch_id, updates))
-        listening = asyncio.create_task(self._listen(requests))
+        self._queues[queue] = set()
+        listening = asyncio.create_task(self._listen(requests, queue))
         try:
             while (response := await queue.get()) is not None:
-                response.cluster_id = self.cluster_id
+                response.cluster_id, response.shared = self.cluster_id, self.shares_streams
                 await context.write(response)
         finally:
             listening.cancel()
             del self._queues[queue]
         await context.abort(grpc.StatusCode.UNAVAILABLE, "scripted to break")
 
-    async def _listen(self, requests: AsyncIterator[WatchRequest]) -> None:
-        async for request in requests:
-            self.asked.append(request.progress.revision)
+    async def _listen(
+        self, requests: AsyncIterator[WatchRequest], queue: asyncio.Queue[WatchResponse | None]
+    ) -> None:
+        async for sent in requests:
+            self.requests.append(sent)
+            for request in sent.batch.requests or [sent]:
+                if request.HasField("begin"):
+                    self.begins.append(request.begin)
+                    self._queues[queue].add(request.begin.watch_id)
+                    self._send(queue, request.begin.watch_id, self.watch_script(request.begin))
+                elif request.HasField("end"):
+                    self._send(queue, request.end.watch_id, [WatchUpdate(ended={})])
+                elif request.HasField("progress"):
+                    self.asked.append(request.progress.revision)
 
-
-def _response(watch_id: int, updates: Sequence[WatchUpdate | KvorumError]) -> WatchResponse:
-    response = WatchResponse()
-    for update in updates:
-        if isinstance(update, KvorumError):
-            response.updates.add(watch_id=watch_id, ended=to_status(update))
-        else:
+    def _send(
+        self,
+        queue: asyncio.Queue[WatchResponse | None],
+        watch_id: int,
+        updates: Sequence[WatchUpdate | KvorumError],
+    ) -> None:
+        response = WatchResponse()
+        for one in updates:
+            update = WatchUpdate(ended=to_status(one)) if isinstance(one, KvorumError) else one
             update.watch_id = watch_id
             response.updates.append(update)
-    return response
+            if update.HasField("ended"):
+                self._queues[queue].discard(watch_id)
+        if updates:
+            queue.put_nowait(response)

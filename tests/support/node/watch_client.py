@@ -34,6 +34,7 @@ class Heard:
     progress: list[int] = field(default_factory=list)
     ended: str | None = None
     """The reason why the watch has ended. "OK" if the client has ended it."""
+    is_paused: bool = False
 
     def hear(self, update: WatchUpdate) -> None:
         assert self.ended is None, f"an update after the end: {update}"
@@ -51,8 +52,11 @@ class Heard:
                 info = ErrorInfo()
                 known = any(detail.Unpack(info) for detail in update.ended.details)
                 self.ended = info.reason if known else "OK"
+            case "paused":
+                assert not self.partial
+                self.is_paused = True
             case None:
-                raise AssertionError("an empty update")
+                assert self.begun is None, "only a watch that waits sends a sign of life"
 
     @property
     def told(self) -> int:
@@ -62,6 +66,7 @@ class Heard:
 
     def _hear_changes(self, changes: Changes) -> None:
         assert self.begun is not None, "changes before it has begun"
+        assert not self.is_paused
         assert changes.revision > self.told, "a revision twice, or out of order"
         if self.partial:
             assert changes.revision == self.partial[-1].revision, "a revision was split"
@@ -108,7 +113,8 @@ class Client:
             if self.keep_responses:
                 self.responses.append(response)
             for update in response.updates:
-                self.heard[update.watch_id].hear(update)
+                for watch_id in (update.watch_id, *update.also_watch_ids):
+                    self.heard[watch_id].hear(update)
         return response
 
     async def read_until(self, revision: int, watch_id: int = 1) -> Heard:

@@ -17,7 +17,7 @@ from kvorum._tools.etcd.errors import EtcdError, Known
 from kvorum.errors import Code
 
 WATCH_BYTES: Final = 40 * limits.KIB
-"""The memory of an idle watch, which has its own stream to a node."""
+"""The memory of an idle watch, with its tasks, and a reserve for its stream."""
 _PROGRAM_BYTES: Final = 128 * limits.MIB
 """The memory that is set aside for the code, the connections and messages that are arriving."""
 _RETRY_SECONDS: Final = 0.02

@@ -11,5 +11,6 @@ patience.py           how long a node may be silent
 write_queue.py        keeps the order of the writes; window.py has their numbers
 transitions.py        the states of a call, and the table that says what an error means
 retries.py            a budget for the retries of all calls
-watches.py            watches, which move between nodes; watch_timeouts.py notices a silent one
+watches.py            the watches of a group, which move between nodes; watch_feed.py has one
+watch_stream.py       the stream that watches share; watch_timeouts.py notices a silent node
 """

@@ -1,4 +1,4 @@
-"""Ends the wait of a watch for a silent node. watches.py has the rules."""
+"""Ends the wait of a stream of watches for a silent node. watch_stream.py has the rules."""
 
 import asyncio
 import math
@@ -24,7 +24,7 @@ class WatchTimeouts:
         self._asked_at = self._waiting_since = 0.0
         self._waiting: asyncio.Timeout | None = None
         self._timer: SilenceTimer | None = None
-        """Runs while the node owes an answer, as it does to the request that begins the watch."""
+        """Runs while the node owes an answer, as it does to a request that begins a watch."""
         self.expect_answer()
 
     @property
@@ -39,6 +39,13 @@ class WatchTimeouts:
                 return await operation
         finally:
             self._waiting = None
+
+    def shorten(self, limit_seconds: float) -> None:
+        """End the present wait after this time from now, unless it ends earlier."""
+        if (waiting := self._waiting) is not None and not waiting.expired():
+            deadline = asyncio.get_running_loop().time() + limit_seconds
+            if deadline < (waiting.when() or math.inf):
+                waiting.reschedule(deadline)
 
     def expect_answer(self) -> None:
         if self._timer is None:

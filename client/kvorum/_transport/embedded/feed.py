@@ -63,7 +63,7 @@ class EmbeddedFeed(Feed):
             await self._read()
         return self._begun
 
-    async def next(self) -> Changes | Progress:
+    async def next(self, *, progress: bool) -> Changes | Progress:
         while not self._heard:
             await self._read()
         return self._heard.popleft()

@@ -26,7 +26,7 @@ from google.rpc import status_pb2 as google_dot_rpc_dot_status__pb2
 from kvorumpb.v1 import command_pb2 as kvorumpb_dot_v1_dot_command__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17kvorumpb/v1/watch.proto\x12\x0bkvorumpb.v1\x1a\x17google/rpc/status.proto\x1a\x19kvorumpb/v1/command.proto\"\x9b\x01\n\x0cWatchRequest\x12(\n\x05\x62\x65gin\x18\x01 \x01(\x0b\x32\x17.kvorumpb.v1.BeginWatchH\x00\x12$\n\x03\x65nd\x18\x02 \x01(\x0b\x32\x15.kvorumpb.v1.EndWatchH\x00\x12\x30\n\x08progress\x18\x03 \x01(\x0b\x32\x1c.kvorumpb.v1.RequestProgressH\x00\x42\t\n\x07request\"\xb4\x02\n\nBeginWatch\x12\x10\n\x08watch_id\x18\x01 \x01(\x04\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\r\n\x03key\x18\x03 \x01(\x0cH\x00\x12\x10\n\x06prefix\x18\x04 \x01(\x0cH\x00\x12&\n\x05range\x18\x05 \x01(\x0b\x32\x15.kvorumpb.v1.KeyRangeH\x00\x12\x1b\n\x0e\x61\x66ter_revision\x18\x06 \x01(\x03H\x01\x88\x01\x01\x12\x10\n\x08previous\x18\x07 \x01(\x08\x12\x0f\n\x07no_puts\x18\x08 \x01(\x08\x12\x12\n\nno_deletes\x18\t \x01(\x08\x12\x13\n\x0bno_expiries\x18\n \x01(\x08\x12\x11\n\tkeys_only\x18\x0b \x01(\x08\x12\x1c\n\x14progress_interval_ms\x18\x0c \x01(\x05\x42\x0b\n\tselectionB\x11\n\x0f_after_revision\"\x1c\n\x08\x45ndWatch\x12\x10\n\x08watch_id\x18\x01 \x01(\x04\"5\n\x0fRequestProgress\x12\x10\n\x08watch_id\x18\x01 \x01(\x04\x12\x10\n\x08revision\x18\x02 \x01(\x03\"\xe9\x01\n\rWatchResponse\x12)\n\x07updates\x18\x01 \x03(\x0b\x32\x18.kvorumpb.v1.WatchUpdate\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\r\n\x05group\x18\x03 \x01(\x04\x12@\n\x0b\x64irectories\x18\x04 \x03(\x0b\x32+.kvorumpb.v1.WatchResponse.DirectoriesEntry\x12\x14\n\x0cmember_count\x18\x05 \x01(\r\x1a\x32\n\x10\x44irectoriesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x07:\x02\x38\x01\"\xcc\x01\n\x0bWatchUpdate\x12\x10\n\x08watch_id\x18\x01 \x01(\x04\x12(\n\x05\x62\x65gun\x18\x02 \x01(\x0b\x32\x17.kvorumpb.v1.WatchBegunH\x00\x12\'\n\x07\x63hanges\x18\x03 \x01(\x0b\x32\x14.kvorumpb.v1.ChangesH\x00\x12)\n\x08progress\x18\x04 \x01(\x0b\x32\x15.kvorumpb.v1.ProgressH\x00\x12#\n\x05\x65nded\x18\x05 \x01(\x0b\x32\x12.google.rpc.StatusH\x00\x42\x08\n\x06update\"8\n\nWatchBegun\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x18\n\x10\x61nswers_progress\x18\x02 \x01(\x08\"g\n\x07\x43hanges\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x13\n\x0blog_time_ms\x18\x02 \x01(\x03\x12$\n\x07\x63hanges\x18\x03 \x03(\x0b\x32\x13.kvorumpb.v1.Change\x12\x0f\n\x07partial\x18\x04 \x01(\x08\"\xdb\x01\n\x06\x43hange\x12&\n\x04kind\x18\x01 \x01(\x0e\x32\x18.kvorumpb.v1.Change.Kind\x12\x0b\n\x03key\x18\x02 \x01(\x0c\x12#\n\x06record\x18\x03 \x01(\x0b\x32\x13.kvorumpb.v1.Record\x12%\n\x08previous\x18\x04 \x01(\x0b\x32\x13.kvorumpb.v1.Record\x12\x11\n\tcontinued\x18\x05 \x01(\x08\"=\n\x04Kind\x12\x14\n\x10KIND_UNSPECIFIED\x10\x00\x12\x07\n\x03PUT\x10\x01\x12\n\n\x06\x44\x45LETE\x10\x02\x12\n\n\x06\x45XPIRE\x10\x03\"1\n\x08Progress\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x13\n\x0blog_time_ms\x18\x02 \x01(\x03\x32K\n\x05Watch\x12\x42\n\x05Watch\x12\x19.kvorumpb.v1.WatchRequest\x1a\x1a.kvorumpb.v1.WatchResponse(\x01\x30\x01\x42\x31\n\x0bkvorumpb.v1B\nWatchProtoP\x01Z\x14kvorumpb/v1;kvorumpbb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17kvorumpb/v1/watch.proto\x12\x0bkvorumpb.v1\x1a\x17google/rpc/status.proto\x1a\x19kvorumpb/v1/command.proto\"\x84\x02\n\x0cWatchRequest\x12(\n\x05\x62\x65gin\x18\x01 \x01(\x0b\x32\x17.kvorumpb.v1.BeginWatchH\x00\x12$\n\x03\x65nd\x18\x02 \x01(\x0b\x32\x15.kvorumpb.v1.EndWatchH\x00\x12\x30\n\x08progress\x18\x03 \x01(\x0b\x32\x1c.kvorumpb.v1.RequestProgressH\x00\x12*\n\x06resume\x18\x04 \x01(\x0b\x32\x18.kvorumpb.v1.ResumeWatchH\x00\x12+\n\x05\x62\x61tch\x18\x05 \x01(\x0b\x32\x1a.kvorumpb.v1.WatchRequestsH\x00\x12\x0e\n\x06shared\x18\x06 \x01(\x08\x42\t\n\x07request\"<\n\rWatchRequests\x12+\n\x08requests\x18\x01 \x03(\x0b\x32\x19.kvorumpb.v1.WatchRequest\"\x1f\n\x0bResumeWatch\x12\x10\n\x08watch_id\x18\x01 \x01(\x04\"\xb4\x02\n\nBeginWatch\x12\x10\n\x08watch_id\x18\x01 \x01(\x04\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\r\n\x03key\x18\x03 \x01(\x0cH\x00\x12\x10\n\x06prefix\x18\x04 \x01(\x0cH\x00\x12&\n\x05range\x18\x05 \x01(\x0b\x32\x15.kvorumpb.v1.KeyRangeH\x00\x12\x1b\n\x0e\x61\x66ter_revision\x18\x06 \x01(\x03H\x01\x88\x01\x01\x12\x10\n\x08previous\x18\x07 \x01(\x08\x12\x0f\n\x07no_puts\x18\x08 \x01(\x08\x12\x12\n\nno_deletes\x18\t \x01(\x08\x12\x13\n\x0bno_expiries\x18\n \x01(\x08\x12\x11\n\tkeys_only\x18\x0b \x01(\x08\x12\x1c\n\x14progress_interval_ms\x18\x0c \x01(\x05\x42\x0b\n\tselectionB\x11\n\x0f_after_revision\"\x1c\n\x08\x45ndWatch\x12\x10\n\x08watch_id\x18\x01 \x01(\x04\"5\n\x0fRequestProgress\x12\x10\n\x08watch_id\x18\x01 \x01(\x04\x12\x10\n\x08revision\x18\x02 \x01(\x03\"\xa7\x02\n\rWatchResponse\x12)\n\x07updates\x18\x01 \x03(\x0b\x32\x18.kvorumpb.v1.WatchUpdate\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\r\n\x05group\x18\x03 \x01(\x04\x12@\n\x0b\x64irectories\x18\x04 \x03(\x0b\x32+.kvorumpb.v1.WatchResponse.DirectoriesEntry\x12\x14\n\x0cmember_count\x18\x05 \x01(\r\x12\x0e\n\x06shared\x18\x06 \x01(\x08\x12,\n\x07reports\x18\x07 \x03(\x0b\x32\x1b.kvorumpb.v1.SharedProgress\x1a\x32\n\x10\x44irectoriesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x07:\x02\x38\x01\"q\n\x0eSharedProgress\x12\x1c\n\x14progress_interval_ms\x18\x01 \x01(\x05\x12\'\n\x08progress\x18\x02 \x01(\x0b\x32\x15.kvorumpb.v1.Progress\x12\x18\n\x10\x65xcept_watch_ids\x18\x03 \x03(\x04\"\x90\x02\n\x0bWatchUpdate\x12\x10\n\x08watch_id\x18\x01 \x01(\x04\x12(\n\x05\x62\x65gun\x18\x02 \x01(\x0b\x32\x17.kvorumpb.v1.WatchBegunH\x00\x12\'\n\x07\x63hanges\x18\x03 \x01(\x0b\x32\x14.kvorumpb.v1.ChangesH\x00\x12)\n\x08progress\x18\x04 \x01(\x0b\x32\x15.kvorumpb.v1.ProgressH\x00\x12#\n\x05\x65nded\x18\x05 \x01(\x0b\x32\x12.google.rpc.StatusH\x00\x12*\n\x06paused\x18\x06 \x01(\x0b\x32\x18.kvorumpb.v1.WatchPausedH\x00\x12\x16\n\x0e\x61lso_watch_ids\x18\x07 \x03(\x04\x42\x08\n\x06update\"\r\n\x0bWatchPaused\"g\n\nWatchBegun\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x18\n\x10\x61nswers_progress\x18\x02 \x01(\x08\x12\x13\n\x0blog_time_ms\x18\x03 \x01(\x03\x12\x18\n\x10next_log_time_ms\x18\x04 \x01(\x03\"g\n\x07\x43hanges\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x13\n\x0blog_time_ms\x18\x02 \x01(\x03\x12$\n\x07\x63hanges\x18\x03 \x03(\x0b\x32\x13.kvorumpb.v1.Change\x12\x0f\n\x07partial\x18\x04 \x01(\x08\"\xdb\x01\n\x06\x43hange\x12&\n\x04kind\x18\x01 \x01(\x0e\x32\x18.kvorumpb.v1.Change.Kind\x12\x0b\n\x03key\x18\x02 \x01(\x0c\x12#\n\x06record\x18\x03 \x01(\x0b\x32\x13.kvorumpb.v1.Record\x12%\n\x08previous\x18\x04 \x01(\x0b\x32\x13.kvorumpb.v1.Record\x12\x11\n\tcontinued\x18\x05 \x01(\x08\"=\n\x04Kind\x12\x14\n\x10KIND_UNSPECIFIED\x10\x00\x12\x07\n\x03PUT\x10\x01\x12\n\n\x06\x44\x45LETE\x10\x02\x12\n\n\x06\x45XPIRE\x10\x03\"1\n\x08Progress\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x13\n\x0blog_time_ms\x18\x02 \x01(\x03\x32K\n\x05Watch\x12\x42\n\x05Watch\x12\x19.kvorumpb.v1.WatchRequest\x1a\x1a.kvorumpb.v1.WatchResponse(\x01\x30\x01\x42\x31\n\x0bkvorumpb.v1B\nWatchProtoP\x01Z\x14kvorumpb/v1;kvorumpbb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -37,29 +37,37 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_WATCHRESPONSE_DIRECTORIESENTRY']._loaded_options = None
   _globals['_WATCHRESPONSE_DIRECTORIESENTRY']._serialized_options = b'8\001'
   _globals['_WATCHREQUEST']._serialized_start=93
-  _globals['_WATCHREQUEST']._serialized_end=248
-  _globals['_BEGINWATCH']._serialized_start=251
-  _globals['_BEGINWATCH']._serialized_end=559
-  _globals['_ENDWATCH']._serialized_start=561
-  _globals['_ENDWATCH']._serialized_end=589
-  _globals['_REQUESTPROGRESS']._serialized_start=591
-  _globals['_REQUESTPROGRESS']._serialized_end=644
-  _globals['_WATCHRESPONSE']._serialized_start=647
-  _globals['_WATCHRESPONSE']._serialized_end=880
-  _globals['_WATCHRESPONSE_DIRECTORIESENTRY']._serialized_start=830
-  _globals['_WATCHRESPONSE_DIRECTORIESENTRY']._serialized_end=880
-  _globals['_WATCHUPDATE']._serialized_start=883
-  _globals['_WATCHUPDATE']._serialized_end=1087
-  _globals['_WATCHBEGUN']._serialized_start=1089
-  _globals['_WATCHBEGUN']._serialized_end=1145
-  _globals['_CHANGES']._serialized_start=1147
-  _globals['_CHANGES']._serialized_end=1250
-  _globals['_CHANGE']._serialized_start=1253
-  _globals['_CHANGE']._serialized_end=1472
-  _globals['_CHANGE_KIND']._serialized_start=1411
-  _globals['_CHANGE_KIND']._serialized_end=1472
-  _globals['_PROGRESS']._serialized_start=1474
-  _globals['_PROGRESS']._serialized_end=1523
-  _globals['_WATCH']._serialized_start=1525
-  _globals['_WATCH']._serialized_end=1600
+  _globals['_WATCHREQUEST']._serialized_end=353
+  _globals['_WATCHREQUESTS']._serialized_start=355
+  _globals['_WATCHREQUESTS']._serialized_end=415
+  _globals['_RESUMEWATCH']._serialized_start=417
+  _globals['_RESUMEWATCH']._serialized_end=448
+  _globals['_BEGINWATCH']._serialized_start=451
+  _globals['_BEGINWATCH']._serialized_end=759
+  _globals['_ENDWATCH']._serialized_start=761
+  _globals['_ENDWATCH']._serialized_end=789
+  _globals['_REQUESTPROGRESS']._serialized_start=791
+  _globals['_REQUESTPROGRESS']._serialized_end=844
+  _globals['_WATCHRESPONSE']._serialized_start=847
+  _globals['_WATCHRESPONSE']._serialized_end=1142
+  _globals['_WATCHRESPONSE_DIRECTORIESENTRY']._serialized_start=1092
+  _globals['_WATCHRESPONSE_DIRECTORIESENTRY']._serialized_end=1142
+  _globals['_SHAREDPROGRESS']._serialized_start=1144
+  _globals['_SHAREDPROGRESS']._serialized_end=1257
+  _globals['_WATCHUPDATE']._serialized_start=1260
+  _globals['_WATCHUPDATE']._serialized_end=1532
+  _globals['_WATCHPAUSED']._serialized_start=1534
+  _globals['_WATCHPAUSED']._serialized_end=1547
+  _globals['_WATCHBEGUN']._serialized_start=1549
+  _globals['_WATCHBEGUN']._serialized_end=1652
+  _globals['_CHANGES']._serialized_start=1654
+  _globals['_CHANGES']._serialized_end=1757
+  _globals['_CHANGE']._serialized_start=1760
+  _globals['_CHANGE']._serialized_end=1979
+  _globals['_CHANGE_KIND']._serialized_start=1918
+  _globals['_CHANGE_KIND']._serialized_end=1979
+  _globals['_PROGRESS']._serialized_start=1981
+  _globals['_PROGRESS']._serialized_end=2030
+  _globals['_WATCH']._serialized_start=2032
+  _globals['_WATCH']._serialized_end=2107
 # @@protoc_insertion_point(module_scope)

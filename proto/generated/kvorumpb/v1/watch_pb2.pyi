@@ -22,6 +22,9 @@ was complete: that of a `Progress`, or of `Changes` that were not `partial`.
 A client that reads slowly misses nothing: the node reads older changes from the history. If
 they have left the history, the watch ends with COMPACTED. The client then has to list the
 records, and can watch from the revision of that list.
+
+If all nodes return to older copies of their data directories, they assign revisions again.
+`WatchBegun` explains how a client notices this.
 """
 
 from collections import abc as _abc
@@ -49,28 +52,87 @@ class WatchRequest(_message.Message):
     BEGIN_FIELD_NUMBER: _builtins.int
     END_FIELD_NUMBER: _builtins.int
     PROGRESS_FIELD_NUMBER: _builtins.int
+    RESUME_FIELD_NUMBER: _builtins.int
+    BATCH_FIELD_NUMBER: _builtins.int
+    SHARED_FIELD_NUMBER: _builtins.int
+    shared: _builtins.bool
+    """Makes the stream a *shared* one, for many watches with independent readers. Set it in the first
+    request. The node then also uses `WatchResponse.reports`, `WatchUpdate.also_watch_ids` and
+    `WatchUpdate.paused`, and can send an update without content as a sign of life. All watches
+    belong to the namespace of the stream.
+    """
     @_builtins.property
     def begin(self) -> Global___BeginWatch: ...
     @_builtins.property
     def end(self) -> Global___EndWatch: ...
     @_builtins.property
     def progress(self) -> Global___RequestProgress: ...
+    @_builtins.property
+    def resume(self) -> Global___ResumeWatch: ...
+    @_builtins.property
+    def batch(self) -> Global___WatchRequests: ...
     def __init__(
         self,
         *,
         begin: Global___BeginWatch | None = ...,
         end: Global___EndWatch | None = ...,
         progress: Global___RequestProgress | None = ...,
+        resume: Global___ResumeWatch | None = ...,
+        batch: Global___WatchRequests | None = ...,
+        shared: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["begin", b"begin", "end", b"end", "progress", b"progress", "request", b"request"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "begin", b"begin", "end", b"end", "progress", b"progress", "request", b"request", "resume", b"resume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["begin", b"begin", "end", b"end", "progress", b"progress", "request", b"request"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "begin", b"begin", "end", b"end", "progress", b"progress", "request", b"request", "resume", b"resume", "shared", b"shared"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["begin", "end", "progress"]  # noqa: Y015
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["begin", "end", "progress", "resume", "batch"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
 Global___WatchRequest: _TypeAlias = WatchRequest  # noqa: Y015
+
+@_typing.final
+class WatchRequests(_message.Message):
+    """Up to 256 requests, none of which is a batch. The node handles them in order."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUESTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def requests(self) -> _containers.RepeatedCompositeFieldContainer[Global___WatchRequest]: ...
+    def __init__(
+        self,
+        *,
+        requests: _abc.Iterable[Global___WatchRequest] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["requests", b"requests"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WatchRequests: _TypeAlias = WatchRequests  # noqa: Y015
+
+@_typing.final
+class ResumeWatch(_message.Message):
+    """Continues a watch after `WatchPaused`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WATCH_ID_FIELD_NUMBER: _builtins.int
+    watch_id: _builtins.int
+    def __init__(
+        self,
+        *,
+        watch_id: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["watch_id", b"watch_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ResumeWatch: _TypeAlias = ResumeWatch  # noqa: Y015
 
 @_typing.final
 class BeginWatch(_message.Message):
@@ -228,15 +290,23 @@ class WatchResponse(_message.Message):
     GROUP_FIELD_NUMBER: _builtins.int
     DIRECTORIES_FIELD_NUMBER: _builtins.int
     MEMBER_COUNT_FIELD_NUMBER: _builtins.int
+    SHARED_FIELD_NUMBER: _builtins.int
+    REPORTS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """As in Leadership; in the first response of a stream."""
     group: _builtins.int
     member_count: _builtins.int
     """The length of Leadership.members; in the first response of a stream."""
+    shared: _builtins.bool
+    """Confirms `WatchRequest.shared`, and that the node accepts batches; in the first response."""
     @_builtins.property
     def updates(self) -> _containers.RepeatedCompositeFieldContainer[Global___WatchUpdate]: ...
     @_builtins.property
     def directories(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]: ...
+    @_builtins.property
+    def reports(self) -> _containers.RepeatedCompositeFieldContainer[Global___SharedProgress]:
+        """On a shared stream, these replace the regular `Progress` of each watch. They follow `updates`."""
+
     def __init__(
         self,
         *,
@@ -245,14 +315,50 @@ class WatchResponse(_message.Message):
         group: _builtins.int = ...,
         directories: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         member_count: _builtins.int = ...,
+        shared: _builtins.bool = ...,
+        reports: _abc.Iterable[Global___SharedProgress] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "directories", b"directories", "group", b"group", "member_count", b"member_count", "updates", b"updates"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "directories", b"directories", "group", b"group", "member_count", b"member_count", "reports", b"reports", "shared", b"shared", "updates", b"updates"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___WatchResponse: _TypeAlias = WatchResponse  # noqa: Y015
+
+@_typing.final
+class SharedProgress(_message.Message):
+    """The progress of all watches that have begun on the stream, and have one progress interval."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROGRESS_INTERVAL_MS_FIELD_NUMBER: _builtins.int
+    PROGRESS_FIELD_NUMBER: _builtins.int
+    EXCEPT_WATCH_IDS_FIELD_NUMBER: _builtins.int
+    progress_interval_ms: _builtins.int
+    """As in BeginWatch, but never 0."""
+    @_builtins.property
+    def progress(self) -> Global___Progress:
+        """Its revision can be lower than the one after which a watch has just begun."""
+
+    @_builtins.property
+    def except_watch_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The report does not apply to these watches, because they are behind."""
+
+    def __init__(
+        self,
+        *,
+        progress_interval_ms: _builtins.int = ...,
+        progress: Global___Progress | None = ...,
+        except_watch_ids: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["progress", b"progress"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["except_watch_ids", b"except_watch_ids", "progress", b"progress", "progress_interval_ms", b"progress_interval_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SharedProgress: _TypeAlias = SharedProgress  # noqa: Y015
 
 @_typing.final
 class WatchUpdate(_message.Message):
@@ -263,6 +369,8 @@ class WatchUpdate(_message.Message):
     CHANGES_FIELD_NUMBER: _builtins.int
     PROGRESS_FIELD_NUMBER: _builtins.int
     ENDED_FIELD_NUMBER: _builtins.int
+    PAUSED_FIELD_NUMBER: _builtins.int
+    ALSO_WATCH_IDS_FIELD_NUMBER: _builtins.int
     watch_id: _builtins.int
     """The watch that this is about."""
     @_builtins.property
@@ -277,6 +385,12 @@ class WatchUpdate(_message.Message):
     def ended(self) -> _status_pb2.Status:
         """The last update of a watch. The code is OK if the client has ended it."""
 
+    @_builtins.property
+    def paused(self) -> Global___WatchPaused: ...
+    @_builtins.property
+    def also_watch_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """On a shared stream: further watches that get these `changes`, which are a whole revision."""
+
     def __init__(
         self,
         *,
@@ -285,16 +399,37 @@ class WatchUpdate(_message.Message):
         changes: Global___Changes | None = ...,
         progress: Global___Progress | None = ...,
         ended: _status_pb2.Status | None = ...,
+        paused: Global___WatchPaused | None = ...,
+        also_watch_ids: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["begun", b"begun", "changes", b"changes", "ended", b"ended", "progress", b"progress", "update", b"update"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["begun", b"begun", "changes", b"changes", "ended", b"ended", "paused", b"paused", "progress", b"progress", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["begun", b"begun", "changes", b"changes", "ended", b"ended", "progress", b"progress", "update", b"update", "watch_id", b"watch_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["also_watch_ids", b"also_watch_ids", "begun", b"begun", "changes", b"changes", "ended", b"ended", "paused", b"paused", "progress", b"progress", "update", b"update", "watch_id", b"watch_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_update: _TypeAlias = _typing.Literal["begun", "changes", "progress", "ended"]  # noqa: Y015
+    _WhichOneofReturnType_update: _TypeAlias = _typing.Literal["begun", "changes", "progress", "ended", "paused"]  # noqa: Y015
     _WhichOneofArgType_update: _TypeAlias = _typing.Literal["update", b"update"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_update) -> _WhichOneofReturnType_update | None: ...
 
 Global___WatchUpdate: _TypeAlias = WatchUpdate  # noqa: Y015
+
+@_typing.final
+class WatchPaused(_message.Message):
+    """The watch has sent 512 KiB, and sends no further revision until it gets `ResumeWatch`. Send this
+    request when the reader has taken the changes. The other watches of the stream continue.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WatchPaused: _TypeAlias = WatchPaused  # noqa: Y015
 
 @_typing.final
 class WatchBegun(_message.Message):
@@ -302,19 +437,31 @@ class WatchBegun(_message.Message):
 
     REVISION_FIELD_NUMBER: _builtins.int
     ANSWERS_PROGRESS_FIELD_NUMBER: _builtins.int
+    LOG_TIME_MS_FIELD_NUMBER: _builtins.int
+    NEXT_LOG_TIME_MS_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
     """The watch reports the changes after this revision."""
     answers_progress: _builtins.bool
     """Always true: the node understands RequestProgress."""
+    log_time_ms: _builtins.int
+    """The log times at which `revision` and the next revision were written, or 0 if the node does not
+    have that revision. A client that continues a watch compares them with the `log_time_ms` that it
+    has received with `revision`. If that is not between them, both included, the history has gone
+    back, and the revision has another meaning now. The same holds if the leader has not reached the
+    revision. The client then has to list the records again.
+    """
+    next_log_time_ms: _builtins.int
     def __init__(
         self,
         *,
         revision: _builtins.int = ...,
         answers_progress: _builtins.bool = ...,
+        log_time_ms: _builtins.int = ...,
+        next_log_time_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers_progress", b"answers_progress", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers_progress", b"answers_progress", "log_time_ms", b"log_time_ms", "next_log_time_ms", b"next_log_time_ms", "revision", b"revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -435,7 +582,9 @@ class Progress(_message.Message):
     LOG_TIME_MS_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
     log_time_ms: _builtins.int
-    """The log time of the node, in milliseconds since the Unix epoch."""
+    """The last log time at which the node has had this revision as its newest one, in milliseconds
+    since the Unix epoch.
+    """
     def __init__(
         self,
         *,
