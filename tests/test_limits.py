@@ -166,6 +166,9 @@ ASKED: Final = {
     "MAX_RANGE_RECORDS": Asked(
         lambda limit: txn(Operation(delete_range=DeleteRangeOperation(range={}, limit=limit)))
     ),
+    "MAX_APPENDED_ENTRIES": Asked(
+        lambda count: txn(Operation(append={"prefix": b"s", "values": [b""] * count}))
+    ),
     "MAX_RATE_LIMITS": Asked(_takes, InvalidArgument),
     "MAX_RATE_LIMIT": Asked(lambda limit: _take(limit=limit), InvalidArgument),
     "MAX_SLIDING_LOG_LIMIT": Asked(
@@ -375,6 +378,9 @@ ELSEWHERE: Final = {
     **dict.fromkeys(
         ("MAX_NAMESPACE_NAME_CHARACTERS", "MAX_REPLICAS", "MAX_PARTITIONS", "MAX_GROUPS"),
         "tests.node.namespaces.test_settings.test_a_namespace_beyond_a_limit_is_refused",
+    ),
+    "MAX_EXTRA_TRIMMED_ENTRIES": (
+        "tests.patterns.stream.test_stream.test_a_lower_max_length_applies_gradually"
     ),
     "MAX_ETCD_OPERATIONS": f"{_ETCD}.test_services.test_the_number_of_operations_is_limited",
     "MAX_ETCD_RANGE_BYTES": f"{_ETCD}.test_services.test_the_size_of_a_range_is_limited",

@@ -19,6 +19,7 @@
     │   ├── KeyNotFound         a put that keeps the value or the lease has found no record
     │   ├── LeaseNotFound       the lease was never granted, has expired or was revoked
     │   ├── LeaseExists
+    │   ├── StreamEnded         the stream accepts no further entries
     │   ├── RangeTooLarge       a transaction examines too many records, or replaces too many
     │   │                       bytes
     │   └── ResultTooLarge      a transaction returns too much data
@@ -32,6 +33,8 @@
     ├── LockTimeout             a lock was not acquired in time
     ├── LockLost                a lock has expired before it was released
     ├── LeaseLost               a lease has ended before its block
+    ├── StreamGap               the entries after an ID are no longer in the stream
+    ├── StreamFailed            the writer of a stream has failed before its end
     ├── Unavailable             not applied; the client has retried the call until its timeout
     │   ├── NotLeader           another node is the leader
     │   ├── NoLeader
@@ -300,6 +303,12 @@ class LeaseExists(OperationFailed):
     code = Code.ALREADY_EXISTS
 
 
+class StreamEnded(OperationFailed):
+    """The writer of the stream has finished or failed, so the stream accepts no further entries."""
+
+    reason = "STREAM_ENDED"
+
+
 class RangeTooLarge(OperationFailed):
     """A transaction examines or replaces too much data: split it into smaller ones.
 
@@ -409,6 +418,23 @@ class LeaseLost(KvorumError):
     """The lease of `KV.lease` was revoked, or was not renewed in time. Its keys are deleted."""
 
     reason = "LEASE_LOST"
+    code = Code.ABORTED
+
+
+class StreamGap(KvorumError):
+    """A stream cannot continue after an ID: entries were trimmed, or the ID is not of this stream.
+
+    Discard what you have read, and read the stream again without `after`.
+    """
+
+    reason = "STREAM_GAP"
+    code = Code.OUT_OF_RANGE
+
+
+class StreamFailed(KvorumError):
+    """The writer of a stream has failed or died, so the entries of the stream are incomplete."""
+
+    reason = "STREAM_FAILED"
     code = Code.ABORTED
 
 

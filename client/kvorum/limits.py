@@ -35,6 +35,10 @@ MAX_RESULT_BYTES: Final = 32 * MIB
 bytes of overhead for each."""
 MAX_RANGE_RECORDS: Final = 10_000
 """For each check or operation on a range."""
+MAX_APPENDED_ENTRIES: Final = 1_024
+"""For all streams in one branch of a transaction."""
+MAX_EXTRA_TRIMMED_ENTRIES: Final = 100
+"""How many more entries an append deletes than it adds, while a stream is too long."""
 MAX_UNCHANGED_EVENTS: Final = 10_000
 """How many changes a check of `unchanged_since` can examine."""
 MAX_TRANSACTION_RECORDS: Final = 20_000

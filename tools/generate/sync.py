@@ -80,7 +80,7 @@ BLOCKS: Final = {
 }
 """The functions of `kvorum.toolkit` that run these methods of a pattern."""
 
-READ_AHEAD: Final = {"Collection.scan", "Collection.verify", "Expiring.expired"}
+READ_AHEAD: Final = {"Collection.scan", "Collection.verify", "Expiring.expired", "Stream.read"}
 """The iterators whose items are passed to the thread in batches. All others need a round trip for
 each item, or taking an item has an effect."""
 
@@ -333,15 +333,22 @@ def find_converted(source: Source, exported: Iterable[str]) -> set[str]:
 
 
 def find_given(source: Source) -> set[str]:
-    """Return the classes whose objects callers only get from an iterator."""
+    """Return the classes whose objects callers only get from an iterator or a plain method."""
     return {
         name
         for owner in source.classes().values()
         for method in owner.body
-        if isinstance(method, Function) and is_iterator(method)
+        if isinstance(method, Function)
         for name in source.classes()
-        if mentions(method.returns, name)
+        if (is_iterator(method) and mentions(method.returns, name))
+        or (name != owner.name and creates(method, name))
     }
+
+
+def creates(method: Function, name: str) -> bool:
+    """Whether the method returns an object of this class at once."""
+    is_plain = isinstance(method, ast.FunctionDef) and not method.decorator_list
+    return is_plain and ast.unparse(method.returns or ast.Constant(None)).partition("[")[0] == name
 
 
 def pattern_class(owner: ast.ClassDef, converted: set[str], given: set[str]) -> ast.ClassDef:
@@ -364,7 +371,7 @@ def pattern_class(owner: ast.ClassDef, converted: set[str], given: set[str]) -> 
 
 
 def given_constructor(owner: ast.ClassDef) -> ast.stmt:
-    """Return the constructor of a class whose asynchronous objects `toolkit.iterate` converts."""
+    """Return the constructor of a class whose objects wrap those that a method returns."""
     return ast.parse(
         f"def __init__(self, inner: {inner_type(owner)}, kv: SyncKV) -> None:\n"
         "    self._kv = kv\n"
@@ -400,6 +407,8 @@ def pattern_method(
     for name in given:
         if is_iterator(method) and mentions(method.returns, name):
             return f"return toolkit.iterate(self._kv, {call}, {name})"
+        if creates(method, name):
+            return f"return {name}({call}, self._kv)"
     if block := AROUND.get(f"{owner.name}.{method.name}"):
         call = call.replace("stop=stop", "stop=flag")
         return f"with {block}: {pattern_call(method, 'self._kv', call)}"

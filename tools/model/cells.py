@@ -104,6 +104,7 @@ class Limits:
     leases: int = limits.MAX_LEASES
     lease_keys: int = limits.MAX_LEASE_KEYS
     expiring_lease_keys: int = limits.MAX_EXPIRING_LEASE_KEYS
+    extra_trimmed_entries: int = limits.MAX_EXTRA_TRIMMED_ENTRIES
     apart_bytes: int = 4 * limits.KIB
     """Values of at least this size are stored separately, and do not move with their record."""
 

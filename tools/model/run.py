@@ -21,7 +21,7 @@ from kvorumpb.v1.command_pb2 import (
     Record,
     TouchOperation,
 )
-from tools.model import leases
+from tools.model import leases, streams
 from tools.model.cells import (
     MAX,
     MIN,
@@ -64,7 +64,7 @@ class Run:
         self.looks = 0
         self.oldest_revision = model.oldest_revision
         self.kept_revision = model.kept_revision
-        self.takes_revision = False
+        self.takes_revision = self.has_appended = False
 
     def look(self, count: int = 1) -> bool:
         """Whether the transaction may read this many more records."""
@@ -162,7 +162,7 @@ class Run:
 
     # Operations.
 
-    def operate(self, operation: Operation) -> OperationResult:
+    def operate(self, operation: Operation) -> OperationResult:  # noqa: PLR0912 - one case per kind
         live = self.model.live(self.cells)
         result = OperationResult()
         match operation.WhichOneof("operation"):
@@ -189,6 +189,8 @@ class Run:
             case "first_revision":
                 self.takes_revision = not self.model.revision
                 result.first_revision.SetInParent()
+            case "append":
+                streams.append(self, operation.append, result)
             case _:
                 leases.operate(self, operation, result)
         return result
@@ -241,10 +243,20 @@ class Run:
         else:
             self.cells.pop(key, None)
 
-    def _after(self, ttl_ms: int) -> int:
+    def remove_in_range(self, key: bytes) -> bool:
+        """Delete a cell, unless the transaction has reached a limit."""
+        replaced = 0 if key in self.wrote else self.model.stored_bytes(key)
+        if self.replaced_bytes + replaced > self.model.bounds.replaced_bytes:
+            return False
+        if not self.look(1 + len(self.cells[key].entries)):
+            return False
+        self._change(key, None)
+        return True
+
+    def after(self, ttl_ms: int) -> int:
         return self.model.log_time_ms + ttl_ms if ttl_ms else 0
 
-    def _write(self, key: bytes, current: Cell | None, cell: Cell) -> None:
+    def write(self, key: bytes, current: Cell | None, cell: Cell) -> None:
         new = self.model.revision + 1
         written = replace(
             cell,
@@ -268,7 +280,7 @@ class Run:
         if current is not None and not (entries or put.keep_value or put.drop_index_entries):
             self._guard_record(put.key, current)
         cell = Cell(put.value, 0, 0, 0, 0, 0, put.metadata, entries)
-        ttl, lease = self._after(put.ttl_ms), put.lease
+        ttl, lease = self.after(put.ttl_ms), put.lease
         if current is not None:
             ttl = current.expire_time_ms if put.keep_ttl else ttl
             lease = current.lease if put.keep_lease or (put.keep_ttl and not lease) else lease
@@ -276,7 +288,7 @@ class Run:
                 cell = current
                 if len(cell.value) >= self.model.bounds.apart_bytes:
                     self.replaced_bytes += len(cell.value)
-        self._write(put.key, current, replace(cell, expire_time_ms=ttl, lease=lease))
+        self.write(put.key, current, replace(cell, expire_time_ms=ttl, lease=lease))
 
     def _guard_record(self, key: bytes, current: Cell) -> None:
         parts = key.split(b":")
@@ -299,7 +311,7 @@ class Run:
     def _touch(self, touch: TouchOperation, live: Cells, result: OperationResult) -> None:
         cell = live.get(touch.key)
         result.touch.touched = cell is not None
-        expire_time_ms = self._after(touch.ttl_ms)
+        expire_time_ms = self.after(touch.ttl_ms)
         if cell is not None and cell.expire_time_ms != expire_time_ms:
             self._change(touch.key, replace(cell, expire_time_ms=expire_time_ms))
 
@@ -325,9 +337,9 @@ class Run:
             return
         text = b"%d" % value
         if current:
-            self._write(add.key, current, replace(current, value=text))
+            self.write(add.key, current, replace(current, value=text))
         else:
-            self._write(add.key, None, Cell(text, 0, 0, 0, self._after(add.ttl_ms), 0, b"", ()))
+            self.write(add.key, None, Cell(text, 0, 0, 0, self.after(add.ttl_ms), 0, b"", ()))
 
     def _list(self, request: ListOperation, live: Cells, result: OperationResult) -> None:
         inside = within(request.range)
@@ -370,12 +382,8 @@ class Run:
         count = request.limit or self.model.bounds.range_records
         deleted = 0
         for key in keys[:count]:
-            replaced = 0 if key in self.wrote else self.model.stored_bytes(key)
-            if self.replaced_bytes + replaced > self.model.bounds.replaced_bytes:
+            if not self.remove_in_range(key):
                 break
-            if not self.look(1 + len(live[key].entries)):
-                break
-            self._change(key, None)
             deleted += 1
             if request.return_previous:
                 result.delete_range.previous.append(self._found(key, live[key]))

@@ -16,7 +16,7 @@ from kvorumpb.v1.command_pb2 import (
     OperationResult,
     TransactionResult,
 )
-from tools.model import leases
+from tools.model import leases, streams
 from tools.model.cells import (
     DELETE,
     EXPIRE,
@@ -78,6 +78,8 @@ class Model:
     windows: dict[int, Window] = field(default_factory=dict)
     replaced_bytes: int = 0
     """The bytes that the current entry has replaced."""
+    has_streams: bool = False
+    """Whether the state has the feature level of streams."""
     is_reading: bool = False
     """Whether `run` executes a transaction that is not in the log."""
 
@@ -177,6 +179,9 @@ class Model:
             case "sweep":
                 self._sweep(command.sweep.limit)
                 return self._nothing()
+            case "set_feature_level":
+                self.has_streams |= command.set_feature_level.level >= 9
+                return self._nothing()
             case "compaction":
                 self.oldest_revision = max(
                     self.oldest_revision, min(command.compaction.revision, self.revision)
@@ -190,7 +195,12 @@ class Model:
 
     def _sweep(self, limit: int) -> None:
         removed: dict[bytes, int] = {}
+        due: list[tuple[bool, bytes]] = []
         for _, is_limit, key in self.due()[:limit]:
+            if self.has_streams and not is_limit:
+                due += [(False, one) for one in streams.remains(key, self.cells, self.live())[1]]
+            due.append((is_limit, key))
+        for is_limit, key in due[:limit]:
             if sum(removed.values()) >= self.bounds.sweep_bytes:
                 break
             if is_limit:
@@ -238,6 +248,7 @@ class Model:
         self.oldest_revision, self.kept_revision = run.oldest_revision, run.kept_revision
         if run.takes_revision:
             self.revision, self.events[1], self.past[1] = 1, [], {}
+        self.has_streams |= run.has_appended
         self.limits, self.leases = run.limits, run.leases
         return TransactionResult(
             succeeded=failed is None,

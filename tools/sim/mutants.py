@@ -46,7 +46,7 @@ from kvorum_node.storage.raft_log import RaftLogStore
 from kvorum_node.watches import hub
 from kvorum_node.watches.hub import WatchHub
 from kvorum_node.watches.watch import Watch
-from tools.sim.actors import key_leases, near_cache, revisions
+from tools.sim.actors import key_leases, near_cache, revisions, streams
 from tools.sim.checks import expiry
 from tools.sim.guards import (
     without_client_guards,
@@ -444,7 +444,7 @@ MUTANTS: Final = (
         "admit",
         lambda *_: None,
     ),
-    *(Mutant(*guard) for guard in (*key_leases.MUTANTS, *revisions.MUTANTS)),
+    *(Mutant(*guard) for guard in (*key_leases.MUTANTS, *revisions.MUTANTS, *streams.MUTANTS)),
     *(Mutant(*guard, programs=("near",)) for guard in near_cache.MUTANTS),
     *(Mutant(*guard, programs=("writes",)) for guard in without_client_guards.GUARDS),
     *(replace(Mutant(*guard), needs_namespaces=True) for guard in guards.GUARDS),

@@ -15,6 +15,7 @@ from tools.sim.actors.clients import Client, Operated
 from tools.sim.actors.key_leases import WITH_LEASES
 from tools.sim.actors.near_cache import WITH_NEAR_CACHES, NearProgram
 from tools.sim.actors.programs import Program, judge_programs
+from tools.sim.actors.streams import WITH_STREAMS
 from tools.sim.actors.watchers import Watcher
 from tools.sim.actors.writers import WITH_WRITERS, Writer
 from tools.sim.checks.history import judge
@@ -211,6 +212,7 @@ class Workload:
                 tick_us=self._around.tick_us,
                 plain=self._searched,
                 with_leases=self._random("leases").random() < WITH_LEASES,
+                with_streams=self._random("streams").random() < WITH_STREAMS,
                 history=self._history,
                 note=self._around.note,
             )

@@ -5,7 +5,7 @@ arguments before anything is sent.
 """
 
 from collections.abc import Iterable, Sequence
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 from kvorum import limits
 from kvorum._base.protocol.operations import qualified_key
@@ -40,6 +40,8 @@ from kvorum.errors import (
 from kvorum.model import LeaseOrId, RateLimit, RateLimitResult, RateLimitState, Sum
 from kvorumpb.v1 import command_pb2 as pb
 from kvorumpb.v1.kv_pb2 import Call, PutRequest
+
+StreamStatus = Literal["writing", "ended"]
 
 _ALGORITHMS: Final = {
     "sliding_log": pb.RateLimit.SLIDING_LOG,
@@ -182,6 +184,35 @@ def add(
     )
 
 
+def append(
+    prefix: Key,
+    values: Sequence[Any],
+    *,
+    ttl: Duration | None,
+    max_length: int | None,
+    status: StreamStatus | None,
+    codec: Codec[Any],
+) -> pb.Operation:
+    what = "the number of appended entries"
+    _check_limit(what, "MAX_APPENDED_ENTRIES", limits.MAX_APPENDED_ENTRIES, len(values))
+    operation = pb.Operation()
+    appended = operation.append
+    appended.prefix = encode_key(prefix)
+    appended.values.extend([encode_value(value, codec, prefix) for value in values])
+    if ttl is not None:
+        appended.ttl_ms = ttl_to_milliseconds(ttl)
+    if max_length is not None:
+        _check_count("max_length", max_length, 1, limits.MAX_INTEGER)
+        appended.max_length = max_length
+    if status == "writing":
+        appended.status = pb.AppendOperation.WRITING
+    elif status == "ended":
+        appended.status = pb.AppendOperation.ENDED
+    elif status is not None:
+        raise InvalidArgument(f"status must be 'writing' or 'ended', not {status!r}")
+    return operation
+
+
 def touch(key: Key, ttl: object) -> pb.Operation:
     if ttl is None:
         raise InvalidArgument("touch needs a ttl: use persist to remove the expiry time")
@@ -256,6 +287,8 @@ def read_result(
             return result.delete.deleted
         case "add":
             return Sum(result.add.value, result.add.applied, has_ttl=result.add.has_ttl)
+        case "append":
+            return result.append.last
         case "list":
             return _read_list(operation.list, result.list, revision, codec)
         case "delete_range":

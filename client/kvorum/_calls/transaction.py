@@ -169,6 +169,25 @@ class Transaction:
             raise InvalidArgument(f"this transaction has already written {key!r}: put the sum")
         self._attempt.write(operation.add.key, operation)
 
+    def append(
+        self,
+        prefix: Key,
+        *values: Any,
+        ttl: Duration | None = None,
+        max_length: int | None = None,
+        type: ValueType | None = None,
+    ) -> None:
+        """Add entries to a stream with the commit, like `Atomic.append`. This causes no conflict.
+
+        The reads of this attempt do not see the entries.
+        """
+        codec = self._codec_for(type)
+        self._attempt.append(
+            operations.append(
+                prefix, values, ttl=ttl, max_length=max_length, status=None, codec=codec
+            )
+        )
+
     def use_headroom(self) -> None:
         """Let a full store accept the commit of this attempt, like `Atomic.use_headroom`."""
         self._attempt.may_use_headroom = True

@@ -167,6 +167,8 @@ def _keys(call: Call) -> Iterator[bytes]:
                 message = getattr(operation, operation.WhichOneof("operation") or "get")
                 if "key" in message.DESCRIPTOR.fields_by_name:
                     yield message.key
+                elif operation.HasField("append"):
+                    yield operation.append.prefix
 
 
 def _text(key: bytes) -> str:

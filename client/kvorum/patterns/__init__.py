@@ -16,6 +16,7 @@ Each pattern works with every kind of store:
     Election         one leader among several processes            election.py
     list_lines       the callers of all locks and elections        lines.py
     Queue            jobs that are processed once                  queue/
+    Stream           entries in order, for live readers           stream/
     chunked          data above the size limit of a value          chunked.py
 
 shared/ has the code that several patterns use. sync/ has the same names for threads, and is
@@ -87,6 +88,7 @@ if TYPE_CHECKING:
     )
     from kvorum.patterns.rate_limiter import RateDecision, RateDecisions, RateLimiter, RateStanding
     from kvorum.patterns.sessions import Session, SessionPage, SessionStore
+    from kvorum.patterns.stream import Stream, StreamEntry, StreamInfo, StreamWriter, stream_names
 
 _LAZY_NAMES = {
     ".chunked": (),
@@ -114,6 +116,7 @@ _LAZY_NAMES = {
     ),
     ".rate_limiter": ("RateDecision", "RateDecisions", "RateLimiter", "RateStanding"),
     ".sessions": ("Session", "SessionPage", "SessionStore"),
+    ".stream": ("Stream", "StreamEntry", "StreamInfo", "StreamWriter", "stream_names"),
 }
 
 __all__ = [
@@ -170,6 +173,10 @@ __all__ = [
     "SessionPage",
     "SessionStore",
     "ShardedCounter",
+    "Stream",
+    "StreamEntry",
+    "StreamInfo",
+    "StreamWriter",
     "Term",
     "Unique",
     "UniqueConflict",
@@ -180,6 +187,7 @@ __all__ = [
     "list_lines",
     "queue_names",
     "read_line",
+    "stream_names",
 ]
 
 if not TYPE_CHECKING:

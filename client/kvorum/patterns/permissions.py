@@ -12,6 +12,7 @@ from typing import Final
 from kvorum import keys
 from kvorum.errors import InvalidArgument
 from kvorum.patterns.shared.arguments import check_text
+from kvorum.patterns.stream.layout import in_key
 
 
 def _checked(name: str) -> str:
@@ -85,6 +86,7 @@ _KINDS: Final = {
     "semaphore": _Kind({"semaphore:{}:": Parts(f"{_ID}:[0-9]+", expire=True)}, keys.escape),
     "sessions": _Kind({"{}:": _SESSION, "{}.user": None}, default_name="session"),
     "sharded_counter": _Kind({"sharded_counter:{}:": None}),
+    "stream": _Kind({"stream:{}:": Parts(r"\{[0-9a-f]{8}\}:(?:[0-9]{19}|owner|state)")}, in_key),
 }
 
 KINDS: Final = tuple(_KINDS)

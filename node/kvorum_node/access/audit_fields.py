@@ -174,6 +174,8 @@ def _transaction_keys(transaction: Transaction) -> Iterable[str]:
             yield from (f"{kind} {shown(limit.key)}" for limit in asked.limits)
         elif kind in ("list", "delete_range"):
             yield f"{kind} {_range(asked.range)}"
+        elif kind == "append":
+            yield f"{kind} {shown(asked.prefix)}"
         elif kind in ON_REVISIONS:
             yield f"{kind} {asked.revision}" if kind == "compact" else kind
         elif kind in ON_LEASES:

@@ -127,6 +127,8 @@ def _require_operation(allowed: Permissions, operation: Operation) -> None:
         case "range":
             require_range = _require_read_range if reads else _require_write_range
             require_range(allowed, asked.range.start, asked.range.end or None)
+        case "prefix":
+            _require_write_range(allowed, asked.prefix, prefix_end(asked.prefix))
         case "any key":
             if not (allowed.may_read_something if reads else allowed.may_write_something):
                 _deny(f"run {name}: grant --{kind.access} with a prefix of the keys")

@@ -280,6 +280,7 @@ class Machine:
             self._touches.add(applied, execution.touched)
         self.version += 1
         self.swept += execution.swept
+        self.added_expiries += execution.appended  # Sweeps delete the entries of streams too.
         return has_new_documents
 
     def get(self, key: bytes, *, revision: int = 0, include_deleted: bool = False) -> Record | None:

@@ -12,6 +12,7 @@ from kvorum._base.protocol.operations import KINDS
 from kvorum_node.machine import Machine, records
 from kvorum_node.machine.commands import decode_batch
 from kvorum_node.machine.tables import Tables
+from kvorum_node.machine.transactions.streams import STATE
 from kvorum_node.raft.types import Entry, EntryKind
 from kvorum_node.storage import layout
 from kvorum_node.storage.engine import RowKey
@@ -81,6 +82,8 @@ def _of_transaction(tables: Tables, transaction: Transaction) -> Iterator[Row]:
             for entry in operation.put.index_entries[:]:
                 if entry.unique:
                     yield Row(tables.index.row_key(layout.unique_key(entry.index, entry.value)))
+        elif name == "append":
+            yield _record(tables, operation.append.prefix + STATE, with_value=False)
         elif name == "rate_limit":
             for limit in operation.rate_limit.limits[:]:
                 yield Row(tables.limits.row_key(limit.key))

@@ -16,12 +16,14 @@ from kvorum.errors import (
     LeaseNotFound,
     LimitExceeded,
     NotAnInteger,
+    OperationFailed,
     OutOfBounds,
     Overloaded,
     PermissionDenied,
     RangeTooLarge,
     ResultForgotten,
     ResultTooLarge,
+    StreamEnded,
     UniqueViolation,
 )
 from kvorum_node import validation
@@ -52,6 +54,8 @@ _OPERATION_ERRORS: dict[int, type[KvorumError]] = {
     OperationError.TOO_MANY_LEASE_KEYS: LimitExceeded,
     OperationError.LEASE_DENIED: PermissionDenied,
     OperationError.RECORD_OF_COLLECTION: InvalidArgument,
+    OperationError.STREAM_ENDED: StreamEnded,
+    OperationError.NOT_A_STREAM: OperationFailed,
 }
 
 

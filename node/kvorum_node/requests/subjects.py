@@ -61,6 +61,8 @@ def subjects_of_transaction(transaction: Transaction) -> Iterator[Subject]:
                 yield Subject(name, asked.key)
             case "range":
                 yield Subject(name, _of_range(asked.range))
+            case "prefix":
+                yield Subject(name, asked.prefix + b"*")
             case "limits":
                 yield from (Subject(name, limit.key) for limit in asked.limits)
     for check in transaction.checks:

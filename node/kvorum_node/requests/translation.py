@@ -169,6 +169,9 @@ def changes_of(operations: Sequence[Operation]) -> int:
                 count += 1 + len(operation.put.index_entries)
             case "delete_range":
                 count += operation.delete_range.limit or limits.MAX_RANGE_RECORDS
+            case "append":
+                append = operation.append
+                count += 1 + len(append.values) * (2 if append.max_length else 1)
             case "revoke_lease":
                 count += limits.MAX_LEASE_KEYS
             case "rate_limit":

@@ -20,6 +20,7 @@ from kvorum_node.validation.rate_limits import validate_rate_limit
 from kvorum_node.validation.reads import validate_page_size, validate_revision
 from kvorumpb.v1.command_pb2 import (
     AddOperation,
+    AppendOperation,
     Check,
     DeleteRangeOperation,
     Operation,
@@ -116,12 +117,12 @@ def validate_transaction(transaction: Transaction) -> None:
         )
     if checks:
         _validate_checks(checks)
-    _validate_branch("operations", operations[:])
+    appended = _validate_branch("operations", operations[:])
     if otherwise:
-        _validate_branch("otherwise", otherwise)
-    # With a single operation, the limits on keys and values are sufficient. Computing the size
-    # costs as much as encoding the transaction.
-    if count > 1 and (size := transaction.ByteSize()) > limits.MAX_TRANSACTION_BYTES:
+        appended += _validate_branch("otherwise", otherwise)
+    # With a single value, the limits on keys and values are sufficient. Computing the size costs as
+    # much as encoding the transaction.
+    if count + appended > 1 and (size := transaction.ByteSize()) > limits.MAX_TRANSACTION_BYTES:
         raise LimitExceeded(
             f"the transaction has {size:,} bytes, more than "
             f"{limits.MAX_TRANSACTION_BYTES:,}: split it into several transactions",
@@ -180,7 +181,9 @@ def _validate_number(position: int, where: str, condition: str, number: int) -> 
         )
 
 
-def _validate_branch(branch: str, operations: Sequence[Operation]) -> None:  # noqa: PLR0912 - one case per kind
+def _validate_branch(branch: str, operations: Sequence[Operation]) -> int:  # noqa: PLR0912 - one case per kind
+    """Returns the number of entries that the branch appends to streams."""
+    appended = 0
     written: set[bytes] = set()
     limited: set[bytes] = set()
     for position, operation in enumerate(operations):
@@ -211,6 +214,10 @@ def _validate_branch(branch: str, operations: Sequence[Operation]) -> None:  # n
             case "rate_limit":
                 validate_rate_limit(operation.rate_limit, where, limited)
                 continue
+            case "append":
+                appended += len(operation.append.values)
+                _validate_append(operation.append, where, appended)
+                continue
             case "grant_lease" | "renew_lease" | "revoke_lease" | "get_lease" | "list_leases":
                 _require_alone(operations, position, where)
                 _validate_lease_operation(operation)
@@ -222,12 +229,39 @@ def _validate_branch(branch: str, operations: Sequence[Operation]) -> None:  # n
             case None:
                 raise InvalidArgument(
                     f"{where} of the transaction is unknown to this node: set get, put, "
-                    "delete, add, list, delete_range, touch, rate_limit or an operation on leases"
+                    "delete, add, list, delete_range, touch, rate_limit, append or an operation on"
+                    " leases"
                 )
             case unexpected:
                 assert_never(unexpected)
         validate_key(key)
         _refuse_second(written, key, where)
+    return appended
+
+
+def _validate_append(append: AppendOperation, where: str, appended: int) -> None:
+    """`appended` is the number of entries in the branch so far."""
+    prefix = append.prefix
+    validate_key(prefix)
+    validate_key(prefix + b"0" * 19)
+    validate_ttl(append.ttl_ms, key=prefix)
+    if append.max_length < 0:
+        raise InvalidArgument(
+            f"{where} of the transaction has the max_length {append.max_length}: give at least 1,"
+            " or 0 for no limit"
+        )
+    if append.status not in AppendOperation.Status.values():
+        raise InvalidArgument(f"{where} of the transaction has an unknown status")
+    if appended > limits.MAX_APPENDED_ENTRIES:
+        raise LimitExceeded(
+            f"the transaction appends {appended:,} entries, more than"
+            f" {limits.MAX_APPENDED_ENTRIES:,}: split it into several transactions",
+            limit="MAX_APPENDED_ENTRIES",
+            maximum=limits.MAX_APPENDED_ENTRIES,
+            actual=appended,
+        )
+    for value in append.values[:]:
+        validate_value(value, key=prefix)
 
 
 def _validate_put_operation(put: PutOperation, where: str) -> None:

@@ -58,6 +58,9 @@ ADDED = {
     levels.STREAMS: {
         "Command": "guards_records",
         "PutOperation": "drop_index_entries",
+        "Operation": "append",
+        "AppendOperation": "prefix values ttl_ms max_length status",
+        "Status": "WRITING ENDED",
     },
 }
 LEVELS = {

@@ -31,6 +31,7 @@ from kvorum_node.storage.engine import Family
 from kvorum_node.storage.layout import EventKind, ExpiryKind
 from kvorumpb.v1.command_pb2 import (
     AddOperation,
+    AppendOperation,
     Check,
     Command,
     CommandBatch,
@@ -61,6 +62,7 @@ from tests.support.node.watched_machine import on_transitions
 from tools.model import leases as lease_model
 from tools.model import store
 from tools.model.store import Model
+from tools.model.streams import entry_key
 
 QUICK_EXAMPLES: Final = 25
 EXAMPLES: Final = int(os.environ.get("KVORUM_MODEL_EXAMPLES", "150"))
@@ -110,6 +112,7 @@ LIMITS: Final = store.Limits(
     leases=3,
     lease_keys=5,
     expiring_lease_keys=3,
+    extra_trimmed_entries=1,
     apart_bytes=MIN_APART,
 )
 amounts = st.sampled_from((0, 1, -1, 5, 2**62, -(2**63)))
@@ -246,6 +249,20 @@ revision_operations = st.one_of(
     st.builds(Operation, compact=st.builds(dict, revision=revisions, keep_changes=st.booleans())),
     st.builds(Operation, first_revision=st.builds(dict)),
 )
+appends = st.builds(
+    AppendOperation,
+    prefix=st.sampled_from((b"s:", b"s:", b"s:", b"a:")),
+    values=st.lists(values, max_size=3),
+    ttl_ms=ttls,
+    max_length=st.sampled_from((0, 0, 1, 3)),
+    status=st.sampled_from((0, 0, 0, 0, 0, 0, *AppendOperation.Status.values())),
+)
+stream_keys = st.sampled_from((b"s:owner", b"s:owner", b"a:state", entry_key(b"s:", 2)))
+stream_operations = st.one_of(
+    *[st.builds(Operation, append=appends)] * 3,
+    st.builds(Operation, put=st.builds(dict, key=stream_keys, ttl_ms=ttls)),
+    st.builds(Operation, delete=st.builds(dict, key=stream_keys)),
+)
 kinds = st.one_of(
     st.builds(
         lambda one, writable: Command(transaction=Transaction(operations=[one]), writable=writable),
@@ -378,6 +395,16 @@ class Comparison(RuleBasedStateMachine):
             put = Operation(put={"key": key, **options})
             transaction = Transaction(checks=checks, operations=[put])
             self.apply([Command(transaction=transaction, guards_records=guards)], passed_ms)
+
+    @rule(
+        branches=st.lists(st.lists(stream_operations, min_size=1, max_size=2), max_size=4),
+        passed_ms=st.sampled_from((0, 4, 30)),
+        swept=st.integers(0, 3),
+    )
+    def append(self, branches: list[list[Operation]], passed_ms: int, swept: int) -> None:
+        """Append to streams, of which a sweep may have deleted a part."""
+        some = [Command(transaction=Transaction(operations=branch)) for branch in branches]
+        self.apply([Command(sweep=Sweep(limit=swept)), *some], passed_ms)
 
     @rule(some=st.lists(places, min_size=1, max_size=3), passed_ms=st.sampled_from((0, 4, 30)))
     def check_recent_revisions(self, some: list[dict[str, Any]], passed_ms: int) -> None:
@@ -551,6 +578,7 @@ def test_the_machine_agrees_with_the_model(
         ("MAX_REPLACED_BYTES", LIMITS.replaced_bytes),
         ("MAX_ENTRY_REPLACED_BYTES", LIMITS.entry_replaced_bytes),
         ("MAX_SWEEP_BYTES", LIMITS.sweep_bytes),
+        ("MAX_EXTRA_TRIMMED_ENTRIES", LIMITS.extra_trimmed_entries),
         ("MAX_LEASES", LIMITS.leases),
         ("MAX_LEASE_KEYS", LIMITS.lease_keys),
         ("MAX_EXPIRING_LEASE_KEYS", LIMITS.expiring_lease_keys),

@@ -18,6 +18,7 @@ from kvorum.patterns import (
     Semaphore,
     SessionStore,
     ShardedCounter,
+    Stream,
     chunked,
 )
 
@@ -51,6 +52,7 @@ async def test_patterns_that_need_their_keys_refuse_it(kv):
         Collection(kv, "{a}").put("key", {}),
         FeatureFlags(kv, "{a}").turn_on("sale"),
         ShardedCounter(kv, "{a}").add(),
+        Stream(kv, "a").append(1),
         chunked.put(kv, "{a}", b"data"),
     ):
         with pytest.raises(InvalidArgument, match="'pages' is a cache that evicts"):

@@ -150,6 +150,18 @@ async def use_sharded_counter(kv: KV, reader: KV, name: str) -> None:
     assert await patterns.ShardedCounter(reader, name).get() == 1
 
 
+async def use_stream(kv: KV, reader: KV, name: str) -> None:
+    stream, readable = patterns.Stream(kv, name, max_length=1), patterns.Stream(reader, name)
+    await stream.append(1)
+    entries = readable.read()
+    assert (await anext(entries)).value == 1
+    async with stream.writer() as out:
+        await out.append(2)
+    assert [entry.value async for entry in entries] == [2]
+    assert [entry.value for entry in await readable.last(5)] == [2]
+    await stream.delete()
+
+
 @pytest.mark.slow
 async def test_a_role_can_use_its_pattern_and_no_other(tmp_path: Path) -> None:
     async with (

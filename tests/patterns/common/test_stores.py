@@ -22,6 +22,7 @@ CREATORS: dict[str, Callable[[Any, Any], object]] = {
     "RateLimiter": lambda module, kv: module.RateLimiter(kv, "api", limit=1, window=60),
     "SessionStore": lambda module, kv: module.SessionStore(kv, ttl=60),
     "ShardedCounter": lambda module, kv: module.ShardedCounter(kv, "hits"),
+    "Stream": lambda module, kv: module.Stream(kv, "chat"),
 }
 
 FUNCTIONS: dict[str, Callable[[Any, Any], Any]] = {

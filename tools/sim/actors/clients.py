@@ -44,6 +44,7 @@ from kvorumpb.v1.kv_pb2 import (
 )
 from tools.sim.actors.calls import Repertoire, Seen
 from tools.sim.actors.key_leases import LeaseRepertoire
+from tools.sim.actors.streams import StreamRepertoire
 from tools.sim.checks.oracle import Fits, Floor, Identity, Oracle, only_reads, same_result
 from tools.sim.world.host import Host
 from tools.sim.world.network import Network
@@ -146,6 +147,7 @@ class Client:
         tick_us: int,
         plain: bool,
         with_leases: bool,
+        with_streams: bool = False,
         history: list[Operated],
         note: Callable[..., None],
     ) -> None:
@@ -165,6 +167,8 @@ class Client:
         if with_leases and not plain:
             tick_ms = tick_us // MILLISECOND
             self._repertoire = LeaseRepertoire(random, number, tick_ms)
+        elif with_streams and not plain:
+            self._repertoire = StreamRepertoire(random, number, tick_us // MILLISECOND, plain=False)
         self._target: NodeId | None = None
         self._session: _Session | None = None
         self._sessions = 0

@@ -406,7 +406,7 @@ _FORGOTTEN = (OperationError.CLIENT_FORGOTTEN, OperationError.RESULT_FORGOTTEN)
 
 def is_unique(transaction: Transaction) -> bool:
     """Whether no other transaction can be equal, because every new value is unique."""
-    return any(operation.put.value for operation in transaction.operations)
+    return any(one.put.value or one.append.values for one in transaction.operations)
 
 
 def only_reads(transaction: Transaction) -> bool:

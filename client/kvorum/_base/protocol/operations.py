@@ -10,8 +10,8 @@ from kvorumpb.v1.kv_pb2 import Call
 @dataclass(frozen=True, slots=True)
 class Kind:
     access: Literal["read", "write"]
-    scope: Literal["key", "range", "limits", "any key", "all keys"]
-    """For which keys a user needs the access. The first three name a field of the operation."""
+    scope: Literal["key", "range", "prefix", "limits", "any key", "all keys"]
+    """For which keys a user needs the access. The first four name a field of the operation."""
     takes_space: bool = False
     """Whether it is refused while a disk or a quota is full."""
 
@@ -32,6 +32,7 @@ KINDS: Final = {
     "list_leases": Kind("read", "all keys"),
     "compact": Kind("write", "all keys"),
     "first_revision": Kind("write", "any key"),
+    "append": Kind("write", "prefix", takes_space=True),
 }
 
 READING: Final = frozenset(name for name, kind in KINDS.items() if kind.access == "read")
@@ -86,7 +87,7 @@ def _returns_little(operation: Operation) -> bool:
     name = operation.WhichOneof("operation")
     if name in ("put", "delete"):
         return not getattr(operation, name).return_previous
-    return name in ("add", "touch", "rate_limit")
+    return name in ("add", "touch", "rate_limit", "append")
 
 
 def is_limiter_key(key: bytes) -> bool:

@@ -4,6 +4,7 @@
     a range of keys     that of its only key, or of a hash tag with which all its keys begin
     a rate limit        like a key, but `rate_limit:NAME:SUBJECT` without a tag goes by SUBJECT
     a unique entry      needs the hash tag of its key in the name of the index
+    a stream            needs a hash tag in its prefix
     a lease             has no key: the caller, or a check, must select a partition
 
 Rule of this file: a call is refused unless it keeps all the guarantees that it has in a namespace
@@ -190,6 +191,8 @@ def _keys_of_operation(operation: Operation) -> Iterable[bytes]:
             return (getattr(operation, kind).key,)
         case "list" | "delete_range":
             return (key_of_atomic_range(getattr(operation, kind).range),)
+        case "append":
+            return (_key_of_stream(operation.append.prefix),)
         case "grant_lease" | "renew_lease" | "revoke_lease" | "get_lease" | "list_leases":
             return ()
         case "compact" | "first_revision":
@@ -198,6 +201,14 @@ def _keys_of_operation(operation: Operation) -> Iterable[bytes]:
             return ()  # The partition refuses it.
         case unexpected:
             assert_never(unexpected)
+
+
+def _key_of_stream(prefix: bytes) -> bytes:
+    if (key := key_of_prefix(prefix)) is None:
+        raise CrossPartition(
+            f"the stream {shown(prefix)} needs all its keys in one partition: {_USE_A_TAG}"
+        )
+    return key
 
 
 def key_of_atomic_range(selected: KeyRange) -> bytes:

@@ -140,6 +140,20 @@ class SyncTransaction(Blocking):
         """
         self._inner.add(key, amount, min=min, max=max, saturate=saturate, ttl=ttl)
 
+    def append(
+        self,
+        prefix: Key,
+        *values: Any,
+        ttl: Duration | None = None,
+        max_length: int | None = None,
+        type: ValueType | None = None,
+    ) -> None:
+        """Add entries to a stream with the commit, like `Atomic.append`. This causes no conflict.
+
+        The reads of this attempt do not see the entries.
+        """
+        self._inner.append(prefix, *values, ttl=ttl, max_length=max_length, type=type)
+
     def use_headroom(self) -> None:
         """Let a full store accept the commit of this attempt, like `Atomic.use_headroom`."""
         self._inner.use_headroom()

@@ -29,6 +29,12 @@ def check_text(name: str, given: str) -> str:
     return check_type(name, given, str, "str")
 
 
+def check_positive(name: str, given: object) -> int:
+    if isinstance(given, bool) or not isinstance(given, int) or given < 1:
+        raise InvalidArgument(f"{name} must be an int of at least 1, not {given!r}")
+    return given
+
+
 def check_choice(name: str, given: T, *choices: str) -> T:
     if given not in choices:
         raise InvalidArgument(f"{name} must be {' or '.join(map(repr, choices))}, not {given!r}")

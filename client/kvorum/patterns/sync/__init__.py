@@ -44,6 +44,8 @@ if TYPE_CHECKING:
         RetryLater,
         Session,
         SessionPage,
+        StreamEntry,
+        StreamInfo,
         Unique,
         UniqueConflict,
     )
@@ -62,6 +64,7 @@ if TYPE_CHECKING:
     from kvorum.patterns.sync.queue import Job, Queue, queue_names
     from kvorum.patterns.sync.rate_limiter import RateLimiter
     from kvorum.patterns.sync.sessions import SessionStore
+    from kvorum.patterns.sync.stream import Stream, StreamWriter, stream_names
 __all__ = [
     "BatchEntries",
     "BatchProgress",
@@ -116,6 +119,10 @@ __all__ = [
     "SessionPage",
     "SessionStore",
     "ShardedCounter",
+    "Stream",
+    "StreamEntry",
+    "StreamInfo",
+    "StreamWriter",
     "Term",
     "Unique",
     "UniqueConflict",
@@ -126,6 +133,7 @@ __all__ = [
     "list_lines",
     "queue_names",
     "read_line",
+    "stream_names",
 ]
 if not TYPE_CHECKING:
     __getattr__, __dir__ = lazy_names(
@@ -147,5 +155,6 @@ if not TYPE_CHECKING:
             ".queue": ["Job", "Queue", "queue_names"],
             ".rate_limiter": ["RateLimiter"],
             ".sessions": ["SessionStore"],
+            ".stream": ["Stream", "StreamWriter", "stream_names"],
         },
     )

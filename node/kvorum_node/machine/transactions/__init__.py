@@ -10,6 +10,7 @@ The modules, in the order in which a transaction uses them:
     rate_limits.py       the algorithms of the operation `rate_limit`
     revisions.py         lists at a revision, and compaction
     leases.py            the operations on leases, and the keys that are attached to them
+    streams.py           the operation `append`, and what remains of an expired stream
     commit.py            writes the changes to the tables, and creates their events
 
 Rules:

@@ -21,6 +21,7 @@ A command runs in steps, between which the node can do other work (steps.py).
 A transaction with a client id and a sequence number runs only once: see clients.py.
 """
 
+from collections.abc import Iterator
 from itertools import islice
 from typing import Final, assert_never
 
@@ -32,7 +33,7 @@ from kvorum_node.machine.commands import UnknownInstruction
 from kvorum_node.machine.documents import Documents
 from kvorum_node.machine.steps import Steps
 from kvorum_node.machine.tables import Tables
-from kvorum_node.machine.transactions import leases
+from kvorum_node.machine.transactions import leases, streams
 from kvorum_node.machine.transactions.checks import holds
 from kvorum_node.machine.transactions.commit import Event, Transition, UniqueViolation, commit
 from kvorum_node.machine.transactions.operations import operate
@@ -80,6 +81,8 @@ class Execution:
         saved."""
         self.swept = 0
         """The number of expired records that were deleted."""
+        self.appended = 0
+        """The number of entries that were added to streams."""
         self._replaced_before = 0
         """`replaced_bytes` before the current entry."""
         self._tables = tables
@@ -216,6 +219,9 @@ class Execution:
         if view.lease is not None:
             # The state records this level, also if it is that of a namespace.
             self.feature_level = max(self.feature_level, levels.KEY_LEASES)
+        if view.appended is not None:
+            self.appended += view.appended
+            self.feature_level = max(self.feature_level, levels.STREAMS)  # as with a lease
         if view.touched:
             self.touched += sorted(view.touched)
         if self.events or view.takes_revision:
@@ -246,11 +252,10 @@ class Execution:
         expiry, size = self._tables.expiry, 0
         most = min(sweep.limit, limits.MAX_SWEEP_RECORDS)
         first_left = layout.expiry_bound(self.log_time_ms + 1)
-        for count, row in enumerate(expiry.rows(end_ms=self.log_time_ms + 1)):
+        for count, (row, kind, key) in enumerate(self._due()):
             if count == most or size >= limits.MAX_SWEEP_BYTES:
                 first_left = row
                 break
-            _, kind, key = layout.split_expiry_key(row)
             match kind:
                 case ExpiryKind.RECORD:
                     data, _ = view.stored(key)
@@ -268,6 +273,15 @@ class Execution:
         if self.events:
             self.revision += 1
         return self._empty_result()
+
+    def _due(self) -> Iterator[tuple[bytes, ExpiryKind, bytes]]:
+        """What sweeps delete, in their order, each with the row of its expiry time."""
+        has_streams = self.feature_level >= levels.STREAMS
+        for row in self._tables.expiry.rows(end_ms=self.log_time_ms + 1):
+            _, kind, key = layout.split_expiry_key(row)
+            if has_streams and key.endswith(streams.STATE) and kind is ExpiryKind.RECORD:
+                yield from ((row, kind, other) for other, _ in streams.remains(key, self._view))
+            yield row, kind, key
 
     def _compact(self, compaction: Compaction) -> Steps[TransactionResult]:
         """Make the history before the revision unreadable, and delete a limited part of it."""

@@ -13,7 +13,7 @@ from kvorum import limits
 from kvorum._base.protocol.record_keys import collection_of
 from kvorum_node.machine.commands import UnknownInstruction
 from kvorum_node.machine.steps import Steps
-from kvorum_node.machine.transactions import leases, revisions
+from kvorum_node.machine.transactions import leases, revisions, streams
 from kvorum_node.machine.transactions.checks import bounds, too_many_records
 from kvorum_node.machine.transactions.rate_limits import Taken, take
 from kvorum_node.machine.transactions.transaction_view import OperationFailed, TransactionView
@@ -102,6 +102,8 @@ def operate(  # noqa: PLR0912 - one case per kind
         case "first_revision":
             view.takes_revision = view.revision == 1
             result.results.add().first_revision.SetInParent()
+        case "append":
+            return streams.append(operation.append, view, result.results.add().append)
         case None:
             raise UnknownInstruction("an operation without a kind")
         case unexpected:

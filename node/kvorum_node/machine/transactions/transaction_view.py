@@ -55,6 +55,7 @@ class TransactionView:
         "_read_count",
         "_result_bytes",
         "absent_keys",
+        "appended",
         "command",
         "compaction",
         "has_unstored_fields",
@@ -97,6 +98,8 @@ class TransactionView:
         self.lease: tuple[int, StoredLease | None] | None = None
         """The ID of the lease that is granted, renewed or ended, and its new state."""
         self.compaction: CompactOperation | None = None
+        self.appended: int | None = None
+        """The number of entries that were added to streams. None without an append."""
         self.takes_revision = False
         """Whether the transaction takes its revision even without a change."""
         self.has_unstored_fields = False

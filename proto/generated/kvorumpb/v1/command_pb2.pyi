@@ -200,7 +200,8 @@ class Sweep(_message.Message):
     """Deletes records that have expired by the log time of the entry, those that expired first at
     the beginning. All deletions have one revision, with an event for each. At most `limit` and
     1,000 records are deleted, and none after the first 1 MiB. The leader proposes sweeps, but
-    whether a record has expired is decided when the command is applied.
+    whether a record has expired is decided when the command is applied. If the state has feature
+    level 9, the other records of a stream are deleted before its expired state (AppendOperation).
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -569,6 +570,7 @@ class Operation(_message.Message):
     LIST_LEASES_FIELD_NUMBER: _builtins.int
     COMPACT_FIELD_NUMBER: _builtins.int
     FIRST_REVISION_FIELD_NUMBER: _builtins.int
+    APPEND_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def get(self) -> Global___GetOperation: ...
     @_builtins.property
@@ -601,6 +603,10 @@ class Operation(_message.Message):
     def compact(self) -> Global___CompactOperation: ...
     @_builtins.property
     def first_revision(self) -> Global___FirstRevisionOperation: ...
+    @_builtins.property
+    def append(self) -> Global___AppendOperation:
+        """This needs feature level 9."""
+
     def __init__(
         self,
         *,
@@ -619,12 +625,13 @@ class Operation(_message.Message):
         list_leases: Global___ListLeasesOperation | None = ...,
         compact: Global___CompactOperation | None = ...,
         first_revision: Global___FirstRevisionOperation | None = ...,
+        append: Global___AppendOperation | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "compact", b"compact", "delete", b"delete", "delete_range", b"delete_range", "first_revision", b"first_revision", "get", b"get", "get_lease", b"get_lease", "grant_lease", b"grant_lease", "list", b"list", "list_leases", b"list_leases", "operation", b"operation", "put", b"put", "rate_limit", b"rate_limit", "renew_lease", b"renew_lease", "revoke_lease", b"revoke_lease", "touch", b"touch"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "append", b"append", "compact", b"compact", "delete", b"delete", "delete_range", b"delete_range", "first_revision", b"first_revision", "get", b"get", "get_lease", b"get_lease", "grant_lease", b"grant_lease", "list", b"list", "list_leases", b"list_leases", "operation", b"operation", "put", b"put", "rate_limit", b"rate_limit", "renew_lease", b"renew_lease", "revoke_lease", b"revoke_lease", "touch", b"touch"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "compact", b"compact", "delete", b"delete", "delete_range", b"delete_range", "first_revision", b"first_revision", "get", b"get", "get_lease", b"get_lease", "grant_lease", b"grant_lease", "list", b"list", "list_leases", b"list_leases", "operation", b"operation", "put", b"put", "rate_limit", b"rate_limit", "renew_lease", b"renew_lease", "revoke_lease", b"revoke_lease", "touch", b"touch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "append", b"append", "compact", b"compact", "delete", b"delete", "delete_range", b"delete_range", "first_revision", b"first_revision", "get", b"get", "get_lease", b"get_lease", "grant_lease", b"grant_lease", "list", b"list", "list_leases", b"list_leases", "operation", b"operation", "put", b"put", "rate_limit", b"rate_limit", "renew_lease", b"renew_lease", "revoke_lease", b"revoke_lease", "touch", b"touch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["get", "put", "delete", "add", "list", "delete_range", "touch", "rate_limit", "grant_lease", "renew_lease", "revoke_lease", "get_lease", "list_leases", "compact", "first_revision"]  # noqa: Y015
+    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["get", "put", "delete", "add", "list", "delete_range", "touch", "rate_limit", "grant_lease", "renew_lease", "revoke_lease", "get_lease", "list_leases", "compact", "first_revision", "append"]  # noqa: Y015
     _WhichOneofArgType_operation: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_operation) -> _WhichOneofReturnType_operation | None: ...
 
@@ -840,6 +847,83 @@ class AddOperation(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__min) -> _WhichOneofReturnType__min | None: ...
 
 Global___AddOperation: _TypeAlias = AddOperation  # noqa: Y015
+
+@_typing.final
+class AppendOperation(_message.Message):
+    """Adds entries to the end of a stream, and creates the stream if it does not exist. The entries get
+    the next numbers, from 1 on, so concurrent appends never conflict. A branch may append to a stream
+    several times. Errors: STREAM_ENDED, NOT_A_STREAM, and RANGE_TOO_LARGE while more than 10,000
+    entries of an expired stream with this prefix are still stored. Needs feature level 9.
+
+    A stream consists of ordinary records, so read it with lists and watches:
+
+      PREFIX + 19 digits   an entry, with its number
+      PREFIX + "state"     {"first":3,"last":7,"status":"open"}, in exactly this form
+      PREFIX + "owner"     see WRITING
+
+    Only the state expires. The stream ends with it, and sweeps then delete the other records.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Status:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _StatusEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[AppendOperation._Status.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        UNCHANGED: AppendOperation._Status.ValueType  # 0
+        WRITING: AppendOperation._Status.ValueType  # 1
+        """The stream accepts entries only while the record "owner" exists. Put that record with a TTL
+        after this operation, and renew it. Readers then notice if its writer has died.
+        """
+        ENDED: AppendOperation._Status.ValueType  # 2
+        """The stream is complete, and accepts no further entries."""
+
+    class Status(_Status, metaclass=_StatusEnumTypeWrapper): ...
+    UNCHANGED: AppendOperation.Status.ValueType  # 0
+    WRITING: AppendOperation.Status.ValueType  # 1
+    """The stream accepts entries only while the record "owner" exists. Put that record with a TTL
+    after this operation, and renew it. Readers then notice if its writer has died.
+    """
+    ENDED: AppendOperation.Status.ValueType  # 2
+    """The stream is complete, and accepts no further entries."""
+
+    PREFIX_FIELD_NUMBER: _builtins.int
+    VALUES_FIELD_NUMBER: _builtins.int
+    TTL_MS_FIELD_NUMBER: _builtins.int
+    MAX_LENGTH_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    prefix: _builtins.bytes
+    """Not empty. The user needs the permission to write all keys with this prefix."""
+    ttl_ms: _builtins.int
+    """The stream expires after this time, in milliseconds. 0: its expiry time does not change."""
+    max_length: _builtins.int
+    """Delete the oldest entries beyond this number. 0: delete none. The operation deletes at most 100
+    entries more than it adds, and none of its own transaction.
+    """
+    status: Global___AppendOperation.Status.ValueType
+    """The status after the entries were added."""
+    @_builtins.property
+    def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Up to 1,024 in each branch of a transaction. Can be empty."""
+
+    def __init__(
+        self,
+        *,
+        prefix: _builtins.bytes = ...,
+        values: _abc.Iterable[_builtins.bytes] | None = ...,
+        ttl_ms: _builtins.int = ...,
+        max_length: _builtins.int = ...,
+        status: Global___AppendOperation.Status.ValueType = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["max_length", b"max_length", "prefix", b"prefix", "status", b"status", "ttl_ms", b"ttl_ms", "values", b"values"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AppendOperation: _TypeAlias = AppendOperation  # noqa: Y015
 
 @_typing.final
 class ListOperation(_message.Message):
@@ -1323,6 +1407,7 @@ class OperationResult(_message.Message):
     LIST_LEASES_FIELD_NUMBER: _builtins.int
     COMPACT_FIELD_NUMBER: _builtins.int
     FIRST_REVISION_FIELD_NUMBER: _builtins.int
+    APPEND_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def get(self) -> Global___GetResult: ...
     @_builtins.property
@@ -1353,6 +1438,8 @@ class OperationResult(_message.Message):
     def compact(self) -> Global___CompactResult: ...
     @_builtins.property
     def first_revision(self) -> Global___FirstRevisionResult: ...
+    @_builtins.property
+    def append(self) -> Global___AppendResult: ...
     def __init__(
         self,
         *,
@@ -1371,12 +1458,13 @@ class OperationResult(_message.Message):
         list_leases: Global___ListLeasesResult | None = ...,
         compact: Global___CompactResult | None = ...,
         first_revision: Global___FirstRevisionResult | None = ...,
+        append: Global___AppendResult | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "compact", b"compact", "delete", b"delete", "delete_range", b"delete_range", "first_revision", b"first_revision", "get", b"get", "get_lease", b"get_lease", "grant_lease", b"grant_lease", "list", b"list", "list_leases", b"list_leases", "put", b"put", "rate_limit", b"rate_limit", "renew_lease", b"renew_lease", "result", b"result", "revoke_lease", b"revoke_lease", "touch", b"touch"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "append", b"append", "compact", b"compact", "delete", b"delete", "delete_range", b"delete_range", "first_revision", b"first_revision", "get", b"get", "get_lease", b"get_lease", "grant_lease", b"grant_lease", "list", b"list", "list_leases", b"list_leases", "put", b"put", "rate_limit", b"rate_limit", "renew_lease", b"renew_lease", "result", b"result", "revoke_lease", b"revoke_lease", "touch", b"touch"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "compact", b"compact", "delete", b"delete", "delete_range", b"delete_range", "first_revision", b"first_revision", "get", b"get", "get_lease", b"get_lease", "grant_lease", b"grant_lease", "list", b"list", "list_leases", b"list_leases", "put", b"put", "rate_limit", b"rate_limit", "renew_lease", b"renew_lease", "result", b"result", "revoke_lease", b"revoke_lease", "touch", b"touch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "append", b"append", "compact", b"compact", "delete", b"delete", "delete_range", b"delete_range", "first_revision", b"first_revision", "get", b"get", "get_lease", b"get_lease", "grant_lease", b"grant_lease", "list", b"list", "list_leases", b"list_leases", "put", b"put", "rate_limit", b"rate_limit", "renew_lease", b"renew_lease", "result", b"result", "revoke_lease", b"revoke_lease", "touch", b"touch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["get", "put", "delete", "add", "list", "delete_range", "touch", "rate_limit", "grant_lease", "renew_lease", "revoke_lease", "get_lease", "list_leases", "compact", "first_revision"]  # noqa: Y015
+    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["get", "put", "delete", "add", "list", "delete_range", "touch", "rate_limit", "grant_lease", "renew_lease", "revoke_lease", "get_lease", "list_leases", "compact", "first_revision", "append"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
 
@@ -1537,6 +1625,26 @@ class AddResult(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AddResult: _TypeAlias = AddResult  # noqa: Y015
+
+@_typing.final
+class AppendResult(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LAST_FIELD_NUMBER: _builtins.int
+    last: _builtins.int
+    """The number of the last entry of the stream. 0 if it has never had one."""
+    def __init__(
+        self,
+        *,
+        last: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["last", b"last"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AppendResult: _TypeAlias = AppendResult  # noqa: Y015
 
 @_typing.final
 class ListResult(_message.Message):
@@ -1784,6 +1892,10 @@ class OperationError(_message.Message):
         catalog "collection:NAME" exists. A transaction that checks the catalog may do that, because
         it has computed the entries. Clients get INVALID_ARGUMENT.
         """
+        STREAM_ENDED: OperationError._Reason.ValueType  # 19
+        """The stream has ended, or has lost its writer."""
+        NOT_A_STREAM: OperationError._Reason.ValueType  # 20
+        """The record "state" below the prefix of an append has another value than that of a stream."""
 
     class Reason(_Reason, metaclass=_ReasonEnumTypeWrapper): ...
     REASON_UNSPECIFIED: OperationError.Reason.ValueType  # 0
@@ -1835,6 +1947,10 @@ class OperationError(_message.Message):
     catalog "collection:NAME" exists. A transaction that checks the catalog may do that, because
     it has computed the entries. Clients get INVALID_ARGUMENT.
     """
+    STREAM_ENDED: OperationError.Reason.ValueType  # 19
+    """The stream has ended, or has lost its writer."""
+    NOT_A_STREAM: OperationError.Reason.ValueType  # 20
+    """The record "state" below the prefix of an append has another value than that of a stream."""
 
     REASON_FIELD_NUMBER: _builtins.int
     OPERATION_FIELD_NUMBER: _builtins.int

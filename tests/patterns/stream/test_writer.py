@@ -1,0 +1,136 @@
+"""The block of a writer: batches, the end of a stream, and failures."""
+
+import asyncio
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import kvorum
+from kvorum import KV, Conflict, InvalidArgument, StreamEnded, StreamFailed
+from kvorum.patterns import Stream
+from kvorum.testing import advance
+from tests.support.eventually import cancel
+
+
+async def until_failure(stream: Stream[Any]) -> list[Any]:
+    found = []
+    with pytest.raises(StreamFailed):  # noqa: PT012 - the loop raises
+        async for entry in stream.read():
+            found.append(entry.value)  # noqa: PERF401 - the loop raises
+    return found
+
+
+@pytest.mark.parametrize(
+    ("value", "count", "most"), [("a", 2_500, 1_000), ("a" * 300_000, 12, 4)], ids=["many", "large"]
+)
+async def test_entries_share_commits_of_a_bounded_size(
+    kv: KV, value: str, count: int, most: int
+) -> None:
+    stream = Stream(kv, "s", type="text")
+    async with stream.writer() as out:
+        for _ in range(count):
+            await out.append(value)
+    revisions = [entry.id.partition("-")[0] async for entry in stream.read()]
+    assert len(revisions) == count
+    assert max(map(revisions.count, set(revisions))) == most
+
+
+async def test_an_entry_is_stored_as_it_was_before_the_block_ends(kv: KV) -> None:
+    stream, message = Stream(kv, "s"), {"n": 1}
+    async with stream.writer() as out:
+        await out.append(message)
+        message["n"] = 2
+        assert (await anext(stream.read())).value == {"n": 1}
+        assert (await stream.info()).status == "writing"
+    assert (await stream.info()).status == "ended"
+
+
+async def test_a_writer_keeps_max_length(kv: KV) -> None:
+    stream = Stream(kv, "s", max_length=3)
+    async with stream.writer() as out:
+        for value in range(20):
+            await out.append(value)
+    assert [entry.value async for entry in stream.read()] == [17, 18, 19]
+
+
+async def test_a_stream_has_one_writer_in_its_life(kv: KV) -> None:
+    stream = Stream(kv, "s")
+    async with stream.writer() as out:
+        with pytest.raises(Conflict, match="has a writer already"):
+            await stream.writer().__aenter__()
+        await stream.append("from outside")
+    with pytest.raises(StreamEnded, match="delete it first"):
+        await stream.writer().__aenter__()
+    with pytest.raises(InvalidArgument, match="within its block"):
+        await out.append("late")
+    await stream.delete()
+    async with stream.writer() as out:
+        await out.append("again")
+    assert [entry.value async for entry in stream.read()] == ["again"]
+
+
+async def test_a_cancelled_block_fails_the_stream_after_its_entries(kv: KV) -> None:
+    async def write() -> None:
+        async with stream.writer() as out:
+            for value in range(5):
+                await out.append(value)
+            waits.set()
+            await asyncio.Event().wait()
+
+    stream, waits = Stream(kv, "s"), asyncio.Event()
+    reading, writing = asyncio.create_task(until_failure(stream)), asyncio.create_task(write())
+    await waits.wait()
+    await cancel(writing)
+    assert await reading == await until_failure(stream) == [0, 1, 2, 3, 4]
+    assert (await stream.info()).status == "failed"
+    with pytest.raises(StreamEnded, match="lost its writer"):
+        await stream.append(5)
+
+
+@pytest.mark.parametrize("how", ["deleted", "expired"])
+async def test_a_writer_does_not_continue_in_a_new_stream(kv: KV, how: str) -> None:
+    async def write() -> None:
+        async with stream.writer() as out:
+            await out.append("first")
+            assert (await anext(entries)).value == "first"
+            await (stream.delete() if how == "deleted" else advance(kv, 6))
+            await out.append("second")
+
+    stream = Stream(kv, "s", ttl=5)
+    entries = stream.read()
+    for call in (write(), anext(entries)):
+        with pytest.raises(StreamFailed):
+            await call
+    assert not await kv.list()
+
+
+async def test_a_slow_writer_renews_its_lease(kv: KV) -> None:
+    stream = Stream(kv, "s")
+    async with stream.writer() as out:
+        for value in range(3):
+            await advance(kv, 20)
+            await out.append(value)
+    assert [entry.value async for entry in stream.read()] == [0, 1, 2]
+
+
+@pytest.mark.slow
+async def test_readers_learn_that_the_process_of_the_writer_has_died(tmp_path: Path) -> None:
+    program = """
+import sys, threading, kvorum
+from kvorum.patterns.sync import Stream
+with kvorum.open_sync(sys.argv[1]) as kv, Stream(kv, "s").writer(lease=2) as out:
+    out.append("half")
+    threading.Event().wait()
+"""
+    async with kvorum.open(tmp_path) as kv:
+        process = await asyncio.create_subprocess_exec(sys.executable, "-c", program, tmp_path)
+        try:
+            entries = Stream(kv, "s").read()
+            assert (await anext(entries)).value == "half"
+        finally:
+            process.kill()
+            await process.wait()
+        with pytest.raises(StreamFailed):
+            await anext(entries)

@@ -1,0 +1,67 @@
+"""The streams of the model (store.py)."""
+
+import json
+from bisect import bisect_left
+from typing import TYPE_CHECKING, Any
+
+from kvorumpb.v1.command_pb2 import AppendOperation, OperationError, OperationResult
+from tools.model.cells import Cell, Cells, Failed
+
+if TYPE_CHECKING:
+    from tools.model.run import Run
+
+
+def entry_key(prefix: bytes, number: int) -> bytes:
+    return prefix + str(number).zfill(19).encode()
+
+
+def _state_of(cell: Cell | None) -> dict[str, Any] | None:
+    is_state = cell is not None and cell.value.startswith(b'{"first":')
+    return json.loads(cell.value) if cell and is_state else None
+
+
+def remains(key: bytes, stored: Cells, live: Cells) -> tuple[int, list[bytes]]:
+    """What is left of an expired stream: the number of entries, and the keys to delete in order."""
+    if not key.endswith(b"state") or (state := _state_of(stored.get(key))) is None:
+        return 0, []
+    prefix, numbers = key[:-5], range(state["first"], state["last"] + 1)
+    swept = bisect_left([entry_key(prefix, number) in live for number in numbers], True)
+    middle = entry_key(prefix, numbers.start + swept)
+    entries = sorted((one < middle, one) for one in live if one.startswith(prefix + b"0"))
+    owner = [one for one in live if one == prefix + b"owner"]
+    return len(numbers) - swept, owner + [one for _, one in entries]
+
+
+def append(run: Run, request: AppendOperation, result: OperationResult) -> None:
+    prefix, key, bounds = request.prefix, request.prefix + b"state", run.model.bounds
+    live = run.model.live(run.cells)
+    state = _state_of(current := live.get(key))
+    if current is None:
+        count, left = remains(key, run.cells, live)
+        if count > bounds.range_records or not all(run.remove_in_range(one) for one in left):
+            raise Failed(OperationError.RANGE_TOO_LARGE)
+        state = {"first": 1, "last": 0, "status": "open"}
+    elif state is None:
+        raise Failed(OperationError.NOT_A_STREAM)
+    elif state["status"] != "open" and (
+        state["status"] == "ended" or prefix + b"owner" not in live
+    ):
+        raise Failed(OperationError.STREAM_ENDED)
+    for value in request.values:
+        state["last"] += 1
+        name = entry_key(prefix, state["last"])
+        run.write(name, run.model.live(run.cells).get(name), Cell(value, 0, 0, 0, 0, 0, b"", ()))
+    most = len(request.values) + bounds.extra_trimmed_entries
+    while most and 0 < request.max_length <= state["last"] - state["first"]:
+        name = entry_key(prefix, state["first"])
+        cell = run.model.live(run.cells).get(name)
+        if cell and (cell.revision > run.model.revision or not run.remove_in_range(name)):
+            break
+        state["first"], most = state["first"] + 1, most - 1
+    state["status"] = (state["status"], "writing", "ended")[request.status]
+    expires = run.after(request.ttl_ms) or (current.expire_time_ms if current else 0)
+    value = json.dumps(state, separators=(",", ":")).encode()
+    run.write(key, current, Cell(value, 0, 0, 0, expires, 0, b"", ()))
+    run.has_appended = True
+    result.append.SetInParent()
+    result.append.last = state["last"]
