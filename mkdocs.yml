@@ -96,6 +96,7 @@ nav:
       - patterns/election.md
       - patterns/queue.md
       - patterns/workers.md
+      - patterns/stream.md
       - patterns/near_cache.md
       - patterns/chunked.md
   - Run a cluster:
@@ -159,6 +160,7 @@ nav:
           - reference/patterns/lock.md
           - reference/patterns/election.md
           - reference/patterns/queue.md
+          - reference/patterns/stream.md
           - reference/patterns/chunked.md
           - reference/patterns/permissions.md
           - reference/patterns/toolkit.md

@@ -40,6 +40,7 @@ HAS_LOCKS: Final = hasattr(patterns, "Lock")
 HAS_NAMESPACES: Final = hasattr(KV, "namespace")
 """Leases and cron jobs came with the same release."""
 HAS_EVICTION: Final = HAS_NAMESPACES and hasattr(kvorum.NamespaceInfo, "evict")
+HAS_STREAMS: Final = hasattr(patterns, "Stream")
 
 Description = dict[str, Any]
 
@@ -86,6 +87,8 @@ async def write_records(kv: KV) -> None:
     await patterns.chunked.put(kv, "film", bytes(range(250)) * 6000)
     await patterns.batch_put(kv, {"batch:1": 1, "batch:2": 2})
 
+    for number in range(3 if HAS_STREAMS else 0):
+        await patterns.Stream(kv, "log", ttl=LONG, max_length=2).append(number)
     if HAS_LOCKS:
         mails = patterns.Queue(kv, "mails")
         await mails.put("fails")
@@ -132,6 +135,8 @@ async def describe_records(kv: KV) -> Description:
         counts = await patterns.Queue(kv, "reports").statistics()
         found["cron jobs"] = counts.waiting + counts.delayed
         found["lease"] = getattr(await kv.get("service"), "lease", None)
+    if HAS_STREAMS:
+        found["stream"] = [[one.id, one.value] for one in await patterns.Stream(kv, "log").last(9)]
     return found
 
 

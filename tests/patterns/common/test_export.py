@@ -27,6 +27,7 @@ from kvorum.patterns import (
     Semaphore,
     SessionStore,
     ShardedCounter,
+    Stream,
     Unique,
     chunked,
 )
@@ -52,6 +53,7 @@ class Program:
         self.sessions = SessionStore(kv, name="{session}", ttl=TTL)
         self.flags = FeatureFlags(kv, name="{flag}")
         self.carts = Expiring(kv, "cart", ttl=TTL)
+        self.stream = Stream(kv, "log", ttl=TTL, max_length=2)
         self.counters = Counter(kv, "views"), ShardedCounter(kv, "{hits}")
 
     async def write_cache(self, name: str, number: int) -> None:
@@ -85,6 +87,7 @@ class Program:
         self.tokens.append(token)
         await self.flags.set("checkout", percentage=number, users=[name])
         await self.carts.put(name, number)
+        await self.stream.append([name, number])
         for counter in self.counters:
             await counter.add(number)
         async with Lock(self.kv, name), Semaphore(self.kv, "pool", permits=2):
@@ -100,6 +103,7 @@ class Program:
             [session and (session.id, session.user, session.data) for session in sessions],
             await self.flags.list(),
             [(cart := await self.carts.get(name)) and cart.value for name in NAMES],
+            [entry.value for entry in await self.stream.last(5)],
             [int(await counter.get()) for counter in self.counters],
             [(job.id, job.value, job.errors) async for job in self.queue.dead()],
             await Election(self.kv, "{leader}").leader(),

@@ -29,6 +29,7 @@ from kvorum.patterns import (
     Queue,
     RateLimiter,
     SessionStore,
+    Stream,
     Unique,
     batch_delete,
     batch_get,
@@ -120,6 +121,14 @@ async def flags(kv: KV) -> None:
 async def lock(kv: KV) -> None:
     async with Lock(kv, "invoice", ttl=TTL) as held:
         assert await held.check(kv.atomic()).put("invoice", "paid").commit()
+
+
+async def stream(kv: KV) -> None:
+    chat = Stream(kv, "chat", ttl=TTL, max_length=2)
+    first, *_ = [await chat.append(number) for number in range(3)]
+    async with chat.writer(lease=TTL):
+        assert len(await chat.last(1)) == 1
+    assert [entry.value async for entry in chat.read(after=first)] == [1, 2]
 
 
 async def election(kv: KV) -> None:
@@ -228,7 +237,7 @@ async def cost_of(scenario: Callable[[KV], Awaitable[None]], keys: int, writes: 
     "scenario",
     [
         *(collection, counter, expiring, rate_limiter, pagination, batch, cache, sessions, flags),
-        *(lock, election, queue, transaction, list_after_deleted_keys),
+        *(lock, election, queue, stream, transaction, list_after_deleted_keys),
     ],
 )
 async def test_a_call_costs_the_same_beside_ten_times_as_much_unrelated_data(scenario) -> None:
