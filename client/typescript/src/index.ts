@@ -31,6 +31,8 @@ export { page } from "./patterns/pagination.js";
 export { type JobOptions, Queue } from "./patterns/queue.js";
 export { RateLimiter } from "./patterns/rate-limiter.js";
 export { SessionStore } from "./patterns/sessions.js";
+export { Stream, type StreamEntry } from "./patterns/stream.js";
+export type { StreamWriter } from "./patterns/stream-writer.js";
 export type { Transaction } from "./transaction.js";
 export { outsideTransaction } from "./transaction-guard.js";
 export { rateLimitStore } from "./rate-limit-store.js";

@@ -32,7 +32,8 @@ export function partitionOfAll({ checks, operations, otherwise }: Transaction, c
   const keys = checks.map(({ key, range }) => (range ? keyOfRange(range) : key));
   for (const step of [...operations, ...otherwise]) {
     const single = step.get ?? step.put ?? step.delete ?? step.add ?? step.touch;
-    keys.push(single?.key ?? keyOfRange((step.list ?? step.deleteRange)?.range));
+    const range = (step.list ?? step.deleteRange)?.range;
+    keys.push(single?.key ?? keyOfPrefix(step.append?.prefix) ?? keyOfRange(range));
     for (const { index, unique } of step.put?.indexEntries ?? []) {
       if (unique && TAGGED.exec(index)?.[1] !== tagOf(`${step.put!.key}`)) return undefined;
     }

@@ -86,6 +86,7 @@ export class WriteOrder {
       for (const { key } of single ? [single] : (step.rateLimit?.limits ?? [])) {
         this.join(textOf(key), turn, effect);
       }
+      if (step.append) this.join(`${textOf(step.append.prefix)}state`, turn, "other");
       const range = step.deleteRange?.range;
       if (range) {
         const [start, end] = [textOf(range.start), textOf(range.end)];

@@ -1,4 +1,4 @@
-// The record of one caller of a lock, which exists while the caller renews it.
+// The record of one caller of a lock or of the writer of a stream, which exists while it is renewed.
 //
 // The caller counts the TTL from the moment at which it has sent the last successful write. It
 // therefore considers the record lost before the store does.
@@ -51,14 +51,26 @@ export class Lease {
       const result = await this.kv.txn({ operations: [{ put }, read] }, { signal, repeats: true });
       if (performance.now() >= sentAt + this.ttlMs * SAFE_SHARE) return undefined;
       this.kv.closing.throwIfAborted();
-      this.term = following(this.kv.closing);
-      outsideTransaction(() => untraced(() => this.keep(this.term, sentAt)));
+      this.adopt(sentAt);
       return result;
     } catch (error) {
       if (hasReason(error, "RESULT_FORGOTTEN")) return undefined;
       this.mayExist &&= existed || !!(error as KvorumError).mayBeApplied;
       throw error;
     }
+  }
+
+  /** Renews a record that the caller has written, with a call that it has sent at this time. */
+  adopt(sentAt: number): void {
+    this.mayExist = true;
+    this.term = following(this.kv.closing);
+    if (!this.signal.aborted) outsideTransaction(() => untraced(() => this.keep(this.term, sentAt)));
+  }
+
+  /** Ends the renewals of a record that the caller has deleted itself. */
+  forget(): void {
+    this.term.abort();
+    this.mayExist = false;
   }
 
   /** Deletes the record. Returns whether it has existed until now. It never throws. */
