@@ -169,8 +169,8 @@ const server = app.listen(0, "127.0.0.1", async () => {
 """
 
 
-async def test_an_unknown_revision_of_a_browser_is_replaced(node: SecuredNode, site: Path) -> None:
-    """Without a new ID, each reconnection would fail in the same way."""
+async def test_an_unknown_id_of_a_browser_is_removed(node: SecuredNode, site: Path) -> None:
+    """With the same ID, each reconnection would fail in the same way."""
     (site / "returning.js").write_text(SHOP + RETURNING)
     ended = await run(
         site,
@@ -179,4 +179,4 @@ async def test_an_unknown_revision_of_a_browser_is_replaced(node: SecuredNode, s
         KVORUM_TLS_CA=str(node.certificates.tls().ca),
         KVORUM_TOKEN=node.tokens["administrator"],
     )
-    assert re.fullmatch(r"id: \d{1,3}\nevent: reload\ndata:\n\n", ended.stdout)
+    assert ended.stdout == "id:\nevent: reset\ndata:\n\n"

@@ -16,7 +16,7 @@ from kvorum._tools.local_cluster.cluster import LocalCluster
 from kvorum._tools.local_cluster.local_tls import create_certificates, tls_of, variables_of
 from kvorum.patterns import Cache, Counter, Queue
 from tests.support.eventually import DEADLINE_SECONDS, eventually
-from tests.support.typescript_manual import SHOP
+from tests.support.typescript_manual import SHOP, START
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(900)]
 
@@ -26,8 +26,10 @@ app.post("/as/:user", (request, response, next) => {
   [request.session.user, request.url] = [request.params.user, `/seats/${request.query.seat}`];
   app.handle(request, response, next);
 });
-const server = app.listen(0, "127.0.0.1", () => console.log(server.address().port));
 """
+LISTEN = START.replace(
+    "process.env.PORT", '0, "127.0.0.1", () => console.log(server.address().port)'
+)
 
 
 @asynccontextmanager
@@ -39,9 +41,17 @@ async def web_worker(site: Path, cluster: LocalCluster) -> AsyncIterator[str]:
     )
     try:
         assert process.stdout is not None
-        yield f"http://127.0.0.1:{int(await process.stdout.readline())}"
+        yield (url := f"http://127.0.0.1:{int(await process.stdout.readline())}")
+        async with (
+            asyncio.timeout(DEADLINE_SECONDS),
+            httpx.AsyncClient(timeout=None, trust_env=False) as http,
+            http.stream("GET", f"{url}/sales"),
+        ):
+            process.terminate()  # It stops although a browser is listening.
+            assert await process.wait() == 0
     finally:
-        process.kill()
+        if process.returncode is None:
+            process.kill()
         await process.communicate()
 
 
@@ -49,7 +59,7 @@ async def test_each_seat_is_sold_once(site: Path, empty_cluster: LocalCluster) -
     cluster = empty_cluster
     # All buyers have one address, and must outlast an election on a busy machine.
     program = SHOP.replace("limit: 100", "limit: 20_000").replace("5000", "120_000")
-    (site / "shop.js").write_text(program + LOGIN)
+    (site / "shop.js").write_text(program + LOGIN + LISTEN)
     await cluster.up(nodes=3, base_port=0, flags=create_certificates(cluster.directory))
     answers: list[tuple[str, int]] = []
     finished: list[str] = []
@@ -68,8 +78,8 @@ async def test_each_seat_is_sold_once(site: Path, empty_cluster: LocalCluster) -
         while len(seats) < len(SEATS):
             goal = min(len(seats) + 30, len(SEATS))
             async with http.stream("GET", f"{url}/sales", headers=headers) as response:
+                has_begun.set()
                 async for line in response.aiter_lines():
-                    has_begun.set()
                     field, _, text = line.partition(": ")
                     if field == "id":
                         headers["last-event-id"] = text

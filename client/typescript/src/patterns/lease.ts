@@ -64,7 +64,8 @@ export class Lease {
   adopt(sentAt: number): void {
     this.mayExist = true;
     this.term = following(this.kv.closing);
-    if (!this.signal.aborted) outsideTransaction(() => untraced(() => this.keep(this.term, sentAt)));
+    if (!this.signal.aborted)
+      outsideTransaction(() => untraced(() => this.keep(this.term, sentAt)));
   }
 
   /** Ends the renewals of a record that the caller has deleted itself. */

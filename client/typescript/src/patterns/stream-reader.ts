@@ -50,7 +50,8 @@ async function* stored(
   revision: bigint,
 ): Records {
   const { first, last } = stateOf(state);
-  const foreign = () => keys.gap("has no entry with this ID, which is of an earlier or another one");
+  const foreign = () =>
+    keys.gap("has no entry with this ID, which is of an earlier or another one");
   if (after && after.number > last) throw foreign();
   if (after && after.number < first) {
     if (after.revision < state.createdRevision || after.revision > state.revision) throw foreign();

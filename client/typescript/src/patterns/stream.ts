@@ -73,7 +73,8 @@ export class Stream<T = unknown> {
 
   /** Returns the newest entries, the oldest of them first. */
   async last(count: number, ...rest: Rest<CallOptions>): Promise<StreamEntry<T>[]> {
-    if (positive(count) > MAX_LAST) throw new RangeError(`last returns at most ${MAX_LAST} entries`);
+    if (positive(count) > MAX_LAST)
+      throw new RangeError(`last returns at most ${MAX_LAST} entries`);
     const request = { prefix: this.keys.prefix, reverse: true, pageSize: count + 2 };
     const { records } = await this.kv.within(...rest).listWhole(request);
     // The entries of an expired stream may still be stored.
@@ -148,7 +149,11 @@ export class Stream<T = unknown> {
     }
   }
 
-  private async *entries(after: string | null | undefined, left: AbortSignal, signal?: AbortSignal) {
+  private async *entries(
+    after: string | null | undefined,
+    left: AbortSignal,
+    signal?: AbortSignal,
+  ) {
     let position = after ? parseId(after) : undefined;
     if (after && !position) throw this.keys.gap("has no entry with this ID");
     const stop = following(left, signal);

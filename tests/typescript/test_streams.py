@@ -1,0 +1,159 @@
+"""Writers and readers in TypeScript and in Python share streams."""
+
+import asyncio
+from pathlib import Path
+from random import Random
+
+import pytest
+
+import kvorum
+from kvorum import StreamFailed
+from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum.patterns import Stream
+from kvorum.patterns.stream.layout import prefix_of
+from tests.support.cluster import lasting_nodes as shared
+from tests.support.eventually import DEADLINE_SECONDS, eventually
+from tests.support.node.secured import SecuredNode
+from tests.support.typescript import Thrown, both, connected
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+lasting_nodes = shared.lasting_nodes
+three_nodes = shared.three_nodes
+
+TAKE = """(async () => {
+    const found = [];
+    for await (const {id, value} of new Stream(kv, name).read({after})) {
+        if (found.push([id, value]) === count) break;
+    }
+    return found;
+})()"""
+
+
+@pytest.mark.parametrize("partitions", [1, 3])
+async def test_both_languages_have_the_same_entries_and_errors(
+    example: Path, node: SecuredNode, partitions: int
+) -> None:
+    async with both(example, node, partitions=partitions) as (kv, ts):
+        for name in ("chat:7", "{}ü%", "{tag}"):
+            ours, theirs = Stream(kv, name, max_length=3), "new Stream(kv, name, {maxLength: 3})"
+            ids = [await ours.append(0)]
+            # They keep the order of their calls.
+            ids += await ts(f"Promise.all([1, 2, 3].map((n) => {theirs}.append(n)))", name=name)
+            appending = f"kv.transaction((txn) => {theirs}.appendTo(txn, 4))"
+            await ts(appending, name=name)
+            newest = [{"id": one.id, "value": one.value} for one in await ours.last(9)]
+            assert [one["value"] for one in newest] == [2, 3, 4]
+            assert [one["id"] for one in newest[:2]] == ids[2:]
+            assert await ts(f"{theirs}.last(2)", name=name) == newest[1:]
+            for after, value in ((None, 2), (ids[1], 2), (ids[2], 3)):
+                assert (await ts(TAKE, name=name, after=after, count=1))[0][1] == value
+            for after in (ids[0], "x", "1-9", f"1{ids[2]}", f"1{ids[1]}"):
+                with pytest.raises(Thrown, match="STREAM_GAP"):
+                    await ts(TAKE, name=name, after=after, count=1)
+            await ts(f"{theirs}.delete()", name=name)
+        assert not await kv.list()
+
+
+async def test_the_end_and_the_failure_of_a_writer(example: Path, node: SecuredNode) -> None:
+    async def read(name: str) -> list[int]:
+        return [entry.value async for entry in Stream(kv, name).read()]
+
+    async with both(example, node) as (kv, ts), asyncio.timeout(DEADLINE_SECONDS):
+        many = "async (out) => { for (let n = 0; n < 2500; n++) await out.append(n); }"
+        reading = asyncio.create_task(read("whole"))
+        await ts(f"new Stream(kv, 'whole').write({many})")
+        assert await reading == list(range(2500))
+        assert len(await ts(TAKE, name="whole", after=None, count=0)) == 2500
+        assert len({one.id.partition("-")[0] for one in await Stream(kv, "whole").last(2500)}) < 9
+        with pytest.raises(Thrown, match="STREAM_ENDED"):
+            await ts("new Stream(kv, 'whole').writer()")
+
+        block = "await using out = await new Stream(kv, 'half').writer(); await out.append(1);"
+        await ts(f"(async () => {{ {block} }})()")
+        with pytest.raises(StreamFailed):
+            await read("half")
+        assert [one.value for one in await Stream(kv, "half").last(9)] == [1]
+
+        for name in ("ended", "deleted"):
+            await ts(
+                "void (globalThis.entries = new Stream(kv, name).read({after: null}))", name=name
+            )
+            async with Stream(kv, name).writer() as out:
+                await out.append(1)
+                assert (await ts("entries.next()"))["value"]["value"] == 1
+                with pytest.raises(Thrown, match="has a writer already"):
+                    await ts("new Stream(kv, name).writer()", name=name)
+                if name == "deleted":
+                    saved = await kv.list(prefix_of(name))
+                    await Stream(kv, name).delete()
+                    with pytest.raises(Thrown, match="STREAM_FAILED"):
+                        await ts("entries.next()")
+                    for record in saved:
+                        await kv.put(record.key, record.value)
+            assert await ts("entries.next()") == {"done": True}
+
+        # A reader that leaves does not wait for the next entry.
+        await ts("void (globalThis.entries = new Stream(kv, 'idle').read())")
+        assert await ts("Promise.all([entries.next(), entries.return()])") == [{"done": True}] * 2
+
+
+@pytest.mark.cluster
+async def test_all_readers_agree_while_leaders_are_killed(
+    example: Path, three_nodes: LocalCluster
+) -> None:
+    cluster, name, each = three_nodes, "shared", 45
+    allowed, written = asyncio.Semaphore(0), list[str]()
+
+    async def write(writer: int) -> None:
+        for number in range(each):
+            await allowed.acquire()
+            if writer % 2:
+                call = ts("new Stream(kv, name).append(value)", name=name, value=[writer, number])
+            else:
+                call = Stream(kv, name).append([writer, number])
+            written.append(await call)
+
+    async def take(after: str | None, count: int) -> list[list]:
+        found = []
+        async for entry in Stream(kv, name).read(after=after):
+            found.append([entry.id, entry.value])
+            if len(found) == count:
+                break
+        return found
+
+    async def read(seed: int) -> list[list]:
+        """Leave after a random number of entries, and return in either language."""
+        random, found = Random(seed), []
+        while left := 8 * each - len(found):
+            after, count = found[-1][0] if found else None, min(random.randint(1, 60), left)
+            if random.random() < 0.5:
+                found += await ts(TAKE, name=name, after=after, count=count)
+            else:
+                found += await take(after, count)
+        return found
+
+    addresses = [node.address for node in cluster.nodes]
+    async with (
+        kvorum.open(cluster.target, timeout=DEADLINE_SECONDS) as kv,
+        connected(example, addresses=addresses) as ts,
+        asyncio.timeout(4 * DEADLINE_SECONDS),
+        asyncio.TaskGroup() as tasks,
+    ):
+        readers = [tasks.create_task(read(seed)) for seed in range(4)]
+        for writer in range(8):
+            tasks.create_task(write(writer))
+        for half in range(2):
+            leader = await cluster.leader()
+            for _ in range(4 * each):
+                allowed.release()
+            await eventually(lambda half=half: len(written) >= half * 4 * each + each)
+            cluster.kill(leader)
+            await eventually(lambda half=half: len(written) == (half + 1) * 4 * each)
+            await cluster.restart(leader)
+
+    first, *others = (reader.result() for reader in readers)
+    assert others == [first] * 3
+    assert sorted(id for id, _ in first) == sorted(written)
+    for writer in range(8):
+        assert [n for _, (who, n) in first if who == writer] == list(range(each))
