@@ -154,6 +154,6 @@ async def test_all_readers_agree_while_leaders_are_killed(
 
     first, *others = (reader.result() for reader in readers)
     assert others == [first] * 3
-    assert sorted(id for id, _ in first) == sorted(written)
+    assert sorted(entry[0] for entry in first) == sorted(written)
     for writer in range(8):
         assert [n for _, (who, n) in first if who == writer] == list(range(each))

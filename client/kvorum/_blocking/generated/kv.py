@@ -70,7 +70,7 @@ class BlockingKV(BlockingReader):
                 years. Without it, the record does not expire.
             metadata: up to 4 KiB that are stored and returned with the value.
             index_entries: the entries of the record in secondary indexes. Without them, this
-                refuses the key of a record of a `Collection` with indexes.
+                refuses to replace a record that is in an index of a `Collection`.
             keep_ttl: if the key exists, keep its expiry time and ignore `ttl`. Also keep its
                 lease, unless `lease` is given.
             lease: attach the key to this lease, so that it is deleted when the lease ends.
