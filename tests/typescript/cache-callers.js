@@ -10,7 +10,7 @@ import { pathToFileURL } from "node:url";
 const [module, target, scenario] = process.argv.slice(2);
 if (scenario === "deletion") {
   // No timer may end the first computation in the place of the deletion.
-  timers.setTimeout = (run, ms, ...rest) => setTimeout(run, ms === 30_000 ? 1e9 : ms, ...rest);
+  timers.setTimeout = (run, ms, ...rest) => setTimeout(run, ms === 600_000 ? 1e9 : ms, ...rest);
 }
 const { Cache, Kvorum } = await import(pathToFileURL(module));
 const [kv, otherKv] = await Promise.all([1, 2].map(() => Kvorum.connect({ target })));
@@ -208,7 +208,7 @@ const SCENARIOS = {
 
   /** The inner call waits for the end of the lease, and only it keeps the program running. */
   async recursion() {
-    const brief = open(kv, { ttlMs: 3000, maxTtlMs: 3000 });
+    const brief = open(kv, { ttlMs: 3000, leaseMs: 100 });
     assert.equal(await brief.getOrCompute("a", [], () => brief.getOrCompute("a", [], () => 1)), 1);
   },
 
@@ -275,13 +275,65 @@ const SCENARIOS = {
   },
 
   async endless_computation() {
-    const brief = () => open(kv, { ttlMs: 500, maxTtlMs: 500 });
+    const brief = () => open(kv, { ttlMs: 500, leaseMs: 40 });
     let runs = 0;
     const compute = () => (runs++ ? "value" : new Promise(() => {}));
     const served = [];
     for (const result of await miss(5, compute, brief)) result.then((one) => served.push(one));
     await until(() => served.length === 4);
     assert.deepEqual(served, Array(4).fill("value"));
+  },
+
+  async slow_computation() {
+    const [compute, options] = [computation(), { ttlMs: 900_000, leaseMs: 1500 }];
+    const results = [kv, otherKv].map((one) => open(one, options).getOrCompute("a", [], compute));
+    await until(() => compute.runs.length);
+    await sleep(1600); // longer than the lease
+    assert.equal(compute.runs.length, 1);
+    compute.runs[0].resolve(1);
+    assert.deepEqual([...(await Promise.all(results)), await cache.get("a")], [1, 1, 1]);
+  },
+
+  async equal_hits() {
+    const row = (id) => ({ id, at: new Date(id), total: 2n ** 70n, file: Buffer.of(id), no: undefined });
+    const bare = Object.assign(Object.create(null), { at: new Date(0) });
+    const values = [new Date(5), [row(1), row(2)], [row(1), null, [-0]], bare, { at: "1970-01-01" }];
+    for (const [i, value] of values.entries()) {
+      assert.equal(await cache.getOrCompute(`${i}`, [], () => value), value);
+      assert.deepEqual(await other.getOrCompute(`${i}`, [], assert.fail), value);
+      await cache.set("set", value);
+      assert.deepEqual(await other.get("set"), value);
+    }
+    class User {
+      createdAt = new Date();
+    }
+    const users = [1, 2, 3].map(() => cache.getOrCompute("user", [], () => sleep(5, new User())));
+    for (const user of await Promise.all(users)) assert.ok(user instanceof User);
+    assert.equal(await cache.get("user"), undefined);
+  },
+
+  /** The reads never end, and each request is aborted before it could time out. */
+  async aborted_requests() {
+    const lenient = open(kv, { ttlMs: 900_000, onUnavailable: "compute" });
+    const read = kv.space.read;
+    kv.space.read = (_method, _request, _partition, limits) => limits.race(new Promise(() => {}));
+    for (let value; !value; ) {
+      const signal = AbortSignal.timeout(50);
+      const request = lenient.getOrCompute("a", [], () => 1, { signal }).catch(() => 0);
+      [value] = await Promise.all([request, sleep(60)]);
+    }
+    kv.space.read = read;
+  },
+
+  async other_namespace() {
+    const far = await Kvorum.connect({ target, namespace: "shop" });
+    const name = () => open(far).getOrCompute("name", ["t"], () => "Ann");
+    await cache.getOrCompute("page", [], name);
+    await cache.invalidate("t");
+    assert.equal(await other.get("page"), "Ann");
+    await open(far).invalidate("t");
+    assert.equal(await other.get("page"), undefined);
+    await far.close();
   },
 
   async hit() {

@@ -3,6 +3,7 @@
 import asyncio
 from functools import partial
 from pathlib import Path
+from uuid import UUID
 
 import pytest
 from pydantic import BaseModel
@@ -58,32 +59,46 @@ async def test_callers_that_share_a_computation_inherit_its_tags(
         assert await ours.get_many([*"abc"]) == {}
 
 
-async def test_a_long_entry_with_too_many_short_tags_is_returned(
-    example: Path, node: SecuredNode
+@pytest.mark.parametrize("ttl_ms", [900_000, MONTH_MS])
+async def test_a_page_of_many_parts_is_stored(
+    example: Path, node: SecuredNode, ttl_ms: int
 ) -> None:
-    uses = f"[...Array(515).keys()].map((key) => {cache('pages')}.get(String(key)))"
+    uses = f"[...Array(1030).keys()].map((key) => {cache('pages')}.get(String(key)))"
+    compute = f"async () => (await Promise.all({uses})).length"
     async with both(example, node) as (kv, ts):
         pages = Cache(kv, "pages", ttl=900)
-        await pages.set_many(dict.fromkeys(range(515), 1), tags=lambda key: [key])
-        compute = f"async () => (await Promise.all({uses})).length"
-        assert await ts(f"{cache('pages', MONTH_MS)}.getOrCompute('all', [], {compute})") == 515
-        assert await pages.get("all") is None
+        await pages.set_many(dict.fromkeys(range(1030), 1), tags=lambda key: [UUID(int=key)])
+        assert await ts(f"{cache('pages', ttl_ms)}.getOrCompute('all', [], {compute})") == 1030
+        await pages.get_or_compute("ours", partial(pages.get, "all"), stale_while_revalidate=60)
+        read = f"Promise.all(['all', 'ours'].map((key) => {cache('pages')}.get(key)))"
+        assert await ts(read) == [1030, 1030]
+        await pages.invalidate(UUID(int=1029))
+        assert (await ts(read), await pages.get_many(["all", "ours"])) == ([None, None], {})
 
 
-async def test_an_entry_that_cannot_have_its_tags_is_not_stored(
+async def test_an_entry_inherits_tags_from_other_partitions(
     example: Path, node: SecuredNode
 ) -> None:
     pages, others = cache("{pages}"), ", ".join(cache(f"{{{name}}}") for name in "abcd")
-    computations = [
-        f"{pages}.set('a', 1, ['t']).then(() => {pages}.invalidate('t'))",
-        f"Promise.all([...'abcde'].map((key) => {pages}.set(key, 1, [key.repeat(1000)])))",
-        f"Promise.all([{others}].map((other) => other.set('a', 1, ['t'])))",
-    ]
+    compute = f"Promise.all([{others}].map((other) => other.set('a', 1, ['t']))).then(() => 1)"
     async with both(example, node, partitions=4) as (kv, ts):
-        for compute in computations:
-            assert await ts(f"{pages}.getOrCompute('home', [], () => {compute}.then(() => 1))") == 1
-            assert not await kv.exists("cache:{pages}:e:home")
-            assert not await kv.exists("cache:{pages}:l:home")
+        ours = Cache(kv, "{pages}", ttl=900)
+        for name in "abcd":
+            await ts(f"{pages}.getOrCompute('home', [], () => {compute})")
+            assert await ours.get("home") == await ts(f"{pages}.get('home')") == 1
+            await Cache(kv, f"{{{name}}}", ttl=900).invalidate("t")
+            assert await ours.get("home") is await ts(f"{pages}.get('home')") is None
+
+
+async def test_an_entry_with_an_outdated_input_is_not_stored(
+    example: Path, node: SecuredNode
+) -> None:
+    pages = cache("pages")
+    compute = f"{pages}.set('a', 1, ['t']).then(() => {pages}.invalidate('t')).then(() => 1)"
+    async with both(example, node) as (kv, ts):
+        assert await ts(f"{pages}.getOrCompute('home', [], () => {compute})") == 1
+        assert not await kv.exists("cache:pages:e:home")
+        assert not await kv.exists("cache:pages:l:home")
 
 
 class Book(BaseModel):

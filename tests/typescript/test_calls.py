@@ -184,10 +184,18 @@ async def test_conditions_and_scan(example: Path, node: SecuredNode, partitions:
         *("endless_computation", "hit", "generated", "abort", "recursion", "fake_timers"),
         *("visitors_leave", "signal_in_context", "timeouts", "failing_query", "failing_store"),
         *("simultaneous_visitors", "circuit_breaker"),
+        *("slow_computation", "equal_hits", "aborted_requests"),
     ],
 )
 async def test_the_callers_of_a_cache(example: Path, node: SecuredNode, scenario: str) -> None:
     await run(example, node, "cache-callers.js", scenario)
+
+
+async def test_a_cache_inherits_tags_from_another_namespace(
+    example: Path, node: SecuredNode
+) -> None:
+    async with both(example, node):
+        await run(example, node, "cache-callers.js", "other_namespace")
 
 
 async def test_classes_are_recognized_between_bundles(example: Path, node: SecuredNode) -> None:

@@ -9,6 +9,7 @@ from kvorum._calls.target import Cluster, Directory, Memory, parse_target, split
 from kvorum.codecs.annotations import types_at
 from kvorum.codecs.equality import differences, field_names
 from kvorum.toolkit._partitions import with_precondition
+from kvorum.toolkit._stores import location_of
 from kvorum.toolkit._without_loop import is_exclusive, read_without_loop, runs_in_this_loop
 
 __all__ = [
@@ -19,6 +20,7 @@ __all__ = [
     "differences",
     "field_names",
     "is_exclusive",
+    "location_of",
     "monotonic",
     "paging",
     "parse_target",

@@ -94,6 +94,19 @@ def store_identity(kv: KV) -> Hashable:
     return connection, generation, backend.reference, backend.partition_key
 
 
+def location_of(kv: KV) -> tuple[Hashable, str, bytes | None]:
+    """Return what tells the store from others, its namespace, and the key of `KV.partition`.
+
+    Two results of `open` are the same store if they name the same addresses of a cluster.
+    """
+    backend, target = kv._backend, kv._target  # noqa: SLF001 - only patterns need this
+    connection = backend.connection
+    store: Hashable = connection, connection.generation if connection.is_in_memory else 0
+    if target.startswith("kvorum://"):
+        store = frozenset(target.split("/")[2].split(","))
+    return store, backend.reference, backend.partition_key
+
+
 def async_store(kv: SyncKV) -> KV:
     """Return the `KV` behind a store for threads. Use it only in the event loop of this store."""
     thread_of(check_sync_store(kv)).check_caller()

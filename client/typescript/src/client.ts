@@ -216,6 +216,11 @@ export class Kvorum {
     return Object.assign(Object.create(this), { limits: new Limits(given, this.limits) });
   }
 
+  /** Only for patterns: returns a client for another namespace, which ends with this one. */
+  inNamespace(namespace: string): Kvorum {
+    return new Kvorum(this.connection, namespace);
+  }
+
   /** Only for patterns: ends the wait for `work` at the limits of `within`. */
   limited<T>(work: () => Promise<T>): Promise<T> {
     this.limits?.check();

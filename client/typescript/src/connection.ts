@@ -57,6 +57,8 @@ export interface Way {
 
 export class Connection {
   readonly timeoutMs: number;
+  /** Is equal for connections that were given the same addresses. */
+  readonly cluster: string;
   readonly feeds: Feeds;
   readonly backgroundFeeds: Feeds;
   private readonly ending = new AbortController();
@@ -73,6 +75,7 @@ export class Connection {
   private isClosed = false;
 
   constructor(options: ConnectionOptions) {
+    this.cluster = options.addresses.toSorted().join();
     this.dialer = new Dialer(options);
     this.timeoutMs = options.timeoutMs ?? 30_000;
     const patienceMs = Math.max(this.timeoutMs * PATIENCE_SHARE, MIN_PATIENCE_MS);

@@ -11,6 +11,7 @@ import kvorum
 from kvorum import KV, Closed, InvalidArgument, ResultForgotten, Unavailable
 from kvorum.patterns import Cache
 from kvorum.patterns.cache.writer import Writer
+from kvorum.patterns.shared.mistakes import warn_once
 from tests.support.client import caches
 from tests.support.client.caches import SHORT_SECONDS, Source, eventually_true, keys_of
 from tests.support.client.outages import connect
@@ -367,17 +368,46 @@ async def test_the_lease_of_a_crashed_process_expires(kv: KV) -> None:
 async def test_a_computation_that_has_lost_its_lease_does_not_overwrite_newer_values(
     kv: KV, other: KV
 ) -> None:
-    here = Cache(kv, "pages", ttl=300, lease=SHORT_SECONDS)
+    here = Cache(kv, "pages", ttl=300)
     there = Cache(other, "pages", ttl=300)
     slow, quick = Source(open=False), Source()
     quick.computations = 100
     first = asyncio.create_task(here.get_or_compute("a", slow.compute))
     await slow.begun.wait()
+    await kv.touch("cache:pages:l:a", 0.001)
     assert await there.get_or_compute("a", quick.compute) == 101
     slow.go.set()
     assert await first == 1
     assert await there.get("a") == 101
     assert here.statistics.refused == 1
+
+
+@pytest.mark.slow
+async def test_a_lease_is_renewed_while_the_computation_runs(memory: KV) -> None:
+    processes = [Cache(memory, "pages", ttl=300, lease=1.5) for _ in range(3)]
+    source = Source(open=False)
+    calls = asyncio.gather(*(one.get_or_compute("a", source.compute) for one in processes * 3))
+    await source.begun.wait()
+    await asyncio.sleep(1.6)  # longer than the lease
+    source.go.set()
+    assert (await calls, await processes[0].get("a")) == ([1] * 9, 1)
+
+
+@pytest.mark.parametrize("is_same_object", [False, True])
+async def test_a_computation_that_hangs_blocks_its_key_for_a_limited_time(
+    memory: KV, caplog: pytest.LogCaptureFixture, is_same_object: bool
+) -> None:
+    warn_once.cache_clear()
+    here, hanging = Cache(memory, "pages", ttl=300, lease=0.03), Source(open=False)
+    there = here if is_same_object else Cache(memory, "pages", ttl=300)
+    first = asyncio.create_task(here.get_or_compute("a", hanging.compute))
+    await hanging.begun.wait()
+    async with asyncio.timeout(DEADLINE_SECONDS):
+        assert await there.get_or_compute("a", lambda: asyncio.sleep(0, 2)) == 2
+    await eventually(lambda: "increase the option `lease`" in caplog.text)
+    hanging.go.set()
+    assert await first == 1
+    assert await there.get("a") != 1
 
 
 # Stale while revalidate

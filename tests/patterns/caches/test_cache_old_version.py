@@ -13,7 +13,7 @@ from tools.releases.history import ROOT
 
 pytestmark = pytest.mark.slow
 
-RELEASE = "0.12.0"
+RELEASE = "0.13.0"
 
 PROGRAM = """
 from datetime import datetime
@@ -53,6 +53,29 @@ def book() -> Book:
 def show(value):
     return repr(value) + kv.get_value("name")
 
+kv.namespaces.create("far") if "far" not in [one.name for one in kv.namespaces.list()] else None
+far = Cache(kv.namespace("far"), "users", ttl=600)
+
+@cache.cached()
+def title() -> str:
+    computed.append("title")
+    return kv.get_value("name")
+
+@cache.cached()
+def rows():
+    return [(1, kv.get_value("name"))]
+
+def distant():
+    name = lambda: far.get_or_compute("name", lambda: kv.get_value("name"), tags=["name"])
+    return cache.get_or_compute("distant", name, stale_while_revalidate=60)
+
+def large():
+    def compute():
+        users.set_many(dict.fromkeys(range(90), 1), tags=lambda key: [f"{key:050}", "name"])
+        return kv.get_value("name")
+
+    return cache.get_or_compute("large", compute, stale_while_revalidate=60)
+
 def at(zone):
     return datetime(2030, 1, 14, tzinfo=ZoneInfo(zone))
 """
@@ -79,27 +102,43 @@ def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Worker, 
 @pytest.fixture
 def workers(started: tuple[Worker, Worker]) -> tuple[Worker, Worker]:
     for one in started:
-        one.run("kv.put('name', 'Ann'), cache.clear(), users.clear(), computed.clear()")
+        one.run(
+            "kv.put('name', 'Ann'), cache.clear(), users.clear(), far.clear(), computed.clear()"
+        )
     return started
 
 
-def test_the_versions_settle_on_the_new_entries(workers: tuple[Worker, Worker]) -> None:
-    assert [one.value("page()") for one in workers * 3] == ["Ann"] * 6
-    assert [one.value("computed") for one in workers] == [["page", "name"]] * 2
+@pytest.mark.parametrize(("call", "most"), [("page", 3), ("title", 1)])
+@pytest.mark.parametrize("step", [1, -1])
+def test_alternating_calls_end_in_hits(
+    workers: tuple[Worker, Worker], call: str, most: int, step: int
+) -> None:
+    assert [one.value(f"{call}()") for one in workers[::step] * 6] == ["Ann"] * 12
+    assert sum(one.value("computed").count(call) for one in workers) <= most
 
 
 @pytest.mark.parametrize("invalidator", [0, 1])
-@pytest.mark.parametrize("call", ["page()", "profile()"])
+@pytest.mark.parametrize("call", ["page()", "profile()", "distant()", "large()"])
 def test_an_invalidation_reaches_outer_entries(
     workers: tuple[Worker, Worker], invalidator: int, call: str
 ) -> None:
+    change = "kv.put('name', {!r}), [one.invalidate('name') for one in (cache, users, far)]".format
+    for name in ("Bob", "Eve"):
+        for one in workers * 2:
+            one.run(call)
+        workers[invalidator].run(change(name))
+        for one in workers:
+            assert one.value("cache.get_many(['distant', 'large'])") == {}
+        assert [one.value(call) for one in workers] == [name] * 2
+
+
+def test_a_hit_of_this_version_has_the_classes_of_the_result(
+    workers: tuple[Worker, Worker],
+) -> None:
     old, new = workers
-    change = "kv.put('name', {!r}), cache.invalidate('name'), users.invalidate('name')".format
-    old.run(call)  # This entry lacks the inner tag.
-    workers[invalidator].run(change("Bob"))
-    assert new.value(call) == "Bob"
-    workers[invalidator].run(change("Eve"))
-    assert [old.value(call), new.value(call)] == ["Eve"] * 2
+    for _ in range(3):
+        old.run("rows()")
+        assert new.value("rows()") == [(1, "Ann")]
 
 
 @pytest.mark.parametrize(
@@ -119,7 +158,8 @@ def test_each_version_removes_the_entries_of_the_other(
 ) -> None:
     for writer, remover in permutations(workers):
         writer.run("kv.put('name', 'Ann'), cache.clear()")
-        assert writer.value(call).endswith("Ann")
+        for one in (remover, writer) * 2:
+            assert one.value(call).endswith("Ann")
         remover.run(f"kv.put('name', 'Bob'), {removal}")
         assert writer.value(call).endswith("Bob")
 

@@ -91,7 +91,7 @@ async def test_other_values_are_read_with_the_type_of_the_cache(memory: KV) -> N
     async def without_annotation():
         return 1, ("a",)
 
-    assert [await without_annotation() for _ in range(2)] == [(1, ("a",)), (1, ["a"])]
+    assert [await without_annotation() for _ in range(2)] == [(1, ("a",))] * 2
     for _ in range(2):
         assert await cache.cached(key=lambda: "b")(known_to_type_checkers_alone)() == 5
     assert cache.statistics.hits == 2
@@ -172,6 +172,23 @@ async def test_the_warning_says_why_a_correct_annotation_cannot_be_used(
     cached = Cache(memory, "plain", ttl=60).cached(key=lambda: "a")(returning(annotation, (1, 2)))
     assert await cached() == (1, 2)
     assert reason in caplog.text
+
+
+@pytest.mark.parametrize("value", [[ANN], {1, 2}])
+async def test_the_error_names_what_only_type_checkers_import(memory: KV, value: object) -> None:
+    cached = Cache(memory, "plain", ttl=60).cached(key=lambda: "a")
+    with pytest.raises(InvalidArgument, match=r"'Missing' is not defined.*at run time"):
+        await cached(returning("Missing[User]", value))()
+
+
+async def test_a_type_parameter_is_no_variable(memory: KV) -> None:
+    cache = Cache(memory, "generic", ttl=60)
+
+    @cache.cached()
+    async def first[T](items: list[T]) -> T:
+        return typing.cast(T, items[0])  # noqa: TC006 - the code has to name T
+
+    assert (await first([1]), await first([1]), cache.statistics.hits) == (1, 1, 1)
 
 
 class Team(BaseModel):

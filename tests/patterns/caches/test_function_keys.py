@@ -65,7 +65,7 @@ def test_a_key_is_equal_in_all_processes_and_versions(tmp_path: Path) -> None:
         "from kvorum.patterns.cache.functions import FunctionCalls\n"
         "def search(words, page=1): return [word in {'x', 'y', 'z'} for word in words][:5]\n"
         "key = FunctionCalls(search, None, (), (), None).key([{'a', 'b', 'c'}], {})\n"
-        "print(key, key.call.digest)"
+        "print(key, key.call)"
     )
     digest = sha256(b'{"page": 1, "words": ["set", "a", "b", "c"]}').hexdigest()
     printed = set()
@@ -332,7 +332,7 @@ def test_a_decorator_without_wraps_does_not_merge_functions(cache: Cache[Any]) -
 
 def test_a_function_that_is_defined_again_gets_only_its_own_results(cache: Cache[Any]) -> None:
     scope: dict[str, Any] = {"__name__": "notebook", "cache": cache}
-    for lines, (result, hits) in enumerate([(1, 0), (2, 0), (2, 1), (1, 1)]):
+    for lines, (result, hits) in enumerate([(1, 0), (2, 0), (2, 1), (1, 2)]):
         exec("\n" * lines + f"@cache.cached()\ndef read(): return {result}", scope)
         assert (scope["read"](), cache.statistics.hits) == (result, hits)
 

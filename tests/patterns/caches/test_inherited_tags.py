@@ -8,6 +8,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
 from typing import Any
+from uuid import UUID
 
 import pytest
 
@@ -195,41 +196,90 @@ async def test_all_who_share_a_computation_inherit_its_tags(memory: KV) -> None:
     assert await pages.get_many(["a", "b"]) == {}
 
 
-async def test_a_long_entry_with_too_many_short_tags_is_returned(memory: KV) -> None:
-    count = 515
-    prices = Cache(memory, "prices", ttl=2 * DAY)
-    await prices.set_many(dict.fromkeys(range(count), 1), tags=lambda key: [key], ttl=60)
+@pytest.mark.slow
+@pytest.mark.parametrize(("count", "ttl", "calls"), [(1000, DAY, 1), (1100, 2 * DAY, 2)])
+async def test_a_page_of_many_parts_is_stored(memory: KV, count: int, ttl: int, calls: int) -> None:
+    cache, parts = Cache(memory, "shop", ttl=ttl), [UUID(int=n) for n in range(count)]
+    store = partial(cache.set_many, tags=lambda part: [f"product:{part}"], ttl=60)
+    await store(dict.fromkeys(parts, 1))
 
     async def total() -> int:
-        return len(await prices.get_many(range(count)))
+        return sum((await cache.get_many(parts)).values())
 
-    assert await prices.get_or_compute("total", total) == count
-    assert await prices.get("total") is None
+    assert await cache.get_or_compute("page", total) == count
+    with counting(memory) as trips:
+        assert await cache.get_or_compute("page", fail) == count
+        assert trips.count == calls
+    await cache.invalidate("unrelated")
+    assert await Cache(memory, "shop", ttl=ttl).get("page") == count
+    if ttl == DAY:  # An invalidation just before the entry was stored must outlive it.
+        assert (await memory.ttl("cache:shop:e:page") or DAY) <= DAY - 30
+    await cache.invalidate(f"product:{parts[-1]}")
+    assert await cache.get("page") is None
+
+    async def overtaken() -> int:
+        found = await cache.get_many(parts)
+        await store(dict.fromkeys(parts[:600], 1))
+        await cache.invalidate(f"product:{parts[550]}")
+        return len(found)
+
+    await cache.get_or_compute("overtaken", overtaken)
+    assert not await memory.exists("cache:shop:e:overtaken")
 
 
-@pytest.mark.parametrize("reason", ["4 KiB", "another store", "partition"])
-async def test_an_entry_that_cannot_have_the_tags_is_not_stored(
-    memory: KV, caplog: pytest.LogCaptureFixture, reason: str
+@pytest.mark.parametrize("ttl", [60, 2 * DAY])
+@pytest.mark.parametrize("where", ["namespace", "evicting", "hash tag", "partition"])
+async def test_an_entry_inherits_tags_from_anywhere_in_the_store(
+    memory: KV, where: str, ttl: int
 ) -> None:
-    warn_once.cache_clear()
     await memory.namespaces.create("shop", partitions=4)
+    await memory.namespaces.create("small", quota=1 << 24, evict=True)
     kv = memory.namespace("shop")
-    pages = Cache(kv, "{pages}", ttl=60)
     inner = {
-        "4 KiB": [pages] * 5,
-        "another store": [Cache(memory, "{pages}", ttl=60)],
-        "partition": [Cache(kv, f"{{{name}}}", ttl=60) for name in "abcd"],
-    }[reason]
+        "namespace": [Cache(memory, "{pages}", ttl=60)],
+        "evicting": [Cache(memory.namespace("small"), "users", ttl=60)],
+        "hash tag": [Cache(kv, f"{{{name}}}", ttl=60) for name in "abcd"],
+        "partition": [Cache(kv.partition(name), f"users-{name}", ttl=60) for name in "abcd"],
+    }[where]
+    pages, site = Cache(kv, "{pages}", ttl=ttl), Cache(memory, "site", ttl=60)
 
-    async def page(size: int) -> int:
-        for number, cache in enumerate(inner):
-            tags = [str(number) * size] if size else []
-            await cache.get_or_compute(f"{size}-{number}", Source().compute, tags=tags)
+    async def page() -> int:
+        for cache in inner:
+            await cache.get_or_compute("name", Source().compute, tags=["t"])
         return 1
 
-    assert await pages.get_or_compute("home", partial(page, 1000 if inner[0] is pages else 1)) == 1
-    assert (await pages.get("home"), await keys_of(kv, "cache:{pages}:l:")) == (None, [])
-    [warning] = caplog.messages
-    assert reason in warning
-    await pages.get_or_compute("home", partial(page, 0))
-    assert await pages.get("home") == 1
+    stored = partial(pages.get_or_compute, "home", page)
+    for cache in inner:
+        await stored()  # A long entry creates the records of its tags, which changes them.
+        await site.get_or_compute("all", stored, stale_while_revalidate=60)
+        await pages.invalidate("t")
+        assert [await Cache(kv, "{pages}", ttl=ttl).get("home"), await site.get("all")] == [1, 1]
+        await cache.invalidate("t")
+        assert [await pages.get("home"), await site.get("all")] == [None, None]
+
+
+@pytest.mark.parametrize("loss", ["eviction", "drop"])
+async def test_an_entry_is_a_miss_if_another_namespace_has_lost_its_tag(
+    memory: KV, loss: str
+) -> None:
+    await memory.namespaces.create("small", quota=1 << 24, evict=True)
+    pages, small = Cache(memory, "pages", ttl=60), memory.namespace("small")
+    name = partial(Cache(small, "users", ttl=60).get_or_compute, "a", Source().compute, tags=["t"])
+    assert await pages.get_or_compute("home", name) == await pages.get("home") == 1
+    await (memory.namespaces.drop("small") if loss == "drop" else small.delete("cache:users:t:t"))
+    assert await pages.get("home") is None
+
+
+async def test_an_entry_with_a_tag_of_another_store_is_not_stored(
+    memory: KV, caplog: pytest.LogCaptureFixture
+) -> None:
+    warn_once.cache_clear()
+    pages = Cache(memory, "pages", ttl=60)
+    async with kvorum.open("memory:") as other:
+        name = partial(Cache(other, "pages", ttl=60).get_or_compute, "a", Source().compute)
+        assert await pages.get_or_compute("home", partial(name, tags=["t"])) == 1
+        assert await keys_of(memory) == []
+        [warning] = caplog.messages
+        assert "another store" in warning
+        await other.delete("cache:pages:e:a")
+        assert await pages.get_or_compute("home", name) == await pages.get("home")

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from functools import partial, wraps
 from typing import Any, Final, Generic, Literal, ParamSpec, Self, TypeVar, overload
 
-from kvorum import keys
+from kvorum import keys, limits
 from kvorum.codecs import Codec, Typed, ValueType, codec_of
 from kvorum.durations import Duration, to_milliseconds, to_seconds
 from kvorum.errors import InvalidArgument, LimitExceeded
@@ -13,15 +13,10 @@ from kvorum.kv import KV
 from kvorum.patterns.cache.computations import Computations
 from kvorum.patterns.cache.function_types import CachedFunction, IgnoringFunction
 from kvorum.patterns.cache.functions import CallKey, FunctionCalls, check_ignore
+from kvorum.patterns.cache.groups import concurrently
+from kvorum.patterns.cache.metadata import check_size, check_tags
 from kvorum.patterns.cache.reader import Lookup, Reader
-from kvorum.patterns.cache.records import (
-    MIN_TAG_SECONDS,
-    Plan,
-    Records,
-    check_key,
-    check_size,
-    check_tags,
-)
+from kvorum.patterns.cache.records import MIN_TAG_SECONDS, Plan, Records, Slot, check_key
 from kvorum.patterns.cache.result_types import encode_given, is_plain
 from kvorum.patterns.cache.writer import Writer, Writes
 from kvorum.patterns.near_cache import NearCache, NearCacheOptions, near_cache_options
@@ -34,6 +29,7 @@ from kvorum.patterns.shared.arguments import (
 )
 from kvorum.toolkit import (
     DECLINED,
+    Deadline,
     Declined,
     StrongConsistency,
     check_one_partition,
@@ -71,8 +67,8 @@ class CacheStatistics:
     computations: int = 0
     refused: int = 0
     """Values that were not stored. An invalidation, another write or the end of the lease came
-    first, another caller had the lease, a hit would have differed from the result, the inherited
-    tags did not fit, or the store was unavailable."""
+    first, another caller had the lease, a hit would have differed from the result, an inherited
+    tag was in another store, or the store was unavailable."""
     failed_refreshes: int = 0
     """Refreshes of stale values that raised an error."""
 
@@ -101,9 +97,10 @@ class Cache(Generic[T]):
 
     `ttl` is the default TTL of the values. No entry can live longer than `max_ttl`, which is one
     day by default, or `ttl` if that is longer. Programs that share a cache can use different
-    values. `lease` is the maximum duration of a computation. After this time, its value is not
-    stored, and another caller can compute it. It can be at most `max_ttl` too. These durations are
-    in seconds, or timedeltas. `type` is the type of the values, as in `KV.put`.
+    values. A computation reserves its key for `lease`, and renews this while it runs. If its
+    process dies, another caller thus takes over after one lease. If it hangs, one takes over after
+    20 leases, and the late value is not stored. `lease` can be at most `max_ttl` too. These
+    durations are in seconds, or timedeltas. `type` is the type of the values, as in `KV.put`.
 
     `consistency` is that of the reads, as in `KV.get`. With "linearizable", hits are slower, and
     the guarantee does not depend on the clocks of the nodes.
@@ -227,7 +224,7 @@ class Cache(Generic[T]):
         if check_choice("on_unavailable", on_unavailable, "raise", "compute") == "compute":
             # The caches of a store learn of an outage together, unless a name selects a partition.
             scope = f"cache {name}" if has_hash_tag(name) else "cache"
-            guard = partial(guarded, kv, scope, records.entry_key("probe"))
+            guard = partial(guarded, kv, scope, records.entry_key(Slot("probe")))
         check_choice("refresh", refresh, "caller", "background")
         self._computations = Computations(
             records, self._reader, self._writer, refresh=refresh, guard=guard
@@ -254,12 +251,9 @@ class Cache(Generic[T]):
 
         Raises `InvalidArgument` if `set` has stored models, and the cache has no `type` for them.
         """
-        key, seen = check_key(key), None
-        if (near := self._records.near) is not None:
-            seen = await self._reader.load(near, key, None, timeout)
-        if seen is None:
-            seen = (await self._reader.read([key], None, timeout))[key]
-        return self._value(seen, default)
+        key = check_key(key)
+        seen = await self._reader.load(key, None, timeout)
+        return self._value(seen or (await self._reader.read([key], None, timeout))[key], default)
 
     def _get_at_once(self, key: Id, default: Any, timeout: float | None) -> Any:
         """The result of `get` if this process has the records."""
@@ -307,9 +301,24 @@ class Cache(Generic[T]):
         if isinstance(given, str | bytes) or not isinstance(given, Iterable):
             raise InvalidArgument(f"keys must be a list: pass [{keys!r}], not {keys!r}")
         wanted = [(key, check_key(key)) for key in keys]
-        found = await self._reader.get_many({text for _, text in wanted}, timeout)
+        deadline = Deadline.of(self._store, timeout)
+        texts = {text for _, text in wanted}
+        found = await self._copies_of(texts, deadline) if self._records.near else {}
+        if others := texts - found.keys():
+            found |= await self._reader.read(others, None, deadline.left())
         values = {key: self._value(found[text], DECLINED) for key, text in wanted}
         return {key: value for key, value in values.items() if value is not DECLINED}
+
+    async def _copies_of(self, wanted: Iterable[str], deadline: Deadline) -> dict[str, Lookup]:
+        """What the near cache knows. Only keys that it has to load get a task."""
+        copies = {key: self._reader.peek(key, None, None) for key in wanted}
+
+        async def load(key: str) -> None:
+            copies[key] = await self._reader.load(key, None, deadline.left())
+
+        missing = [key for key, seen in copies.items() if seen is None]
+        await concurrently(load, missing, at_once=limits.MAX_TRANSACTION_OPERATIONS)
+        return {key: seen for key, seen in copies.items() if seen is not None}
 
     async def set_many(
         self,
@@ -338,7 +347,7 @@ class Cache(Generic[T]):
 
     async def _set(self, entries: Iterable[tuple[Plan, T]], timeout: float | None) -> bool:
         encoded = {
-            plan: encode_given(self._records.entry_key(plan.key), value, self._codec)
+            plan: encode_given(self._records.entry_key(Slot(plan.key)), value, self._codec)
             for plan, value in entries
         }
         refused = await self._writer.set(encoded, timeout)
@@ -359,7 +368,7 @@ class Cache(Generic[T]):
         """Return the value. If it is missing, call `fn`, and store the result with the tags.
 
         An entry that lacks one of the tags counts as missing. The new entry also gets the tags of
-        the cached values that `fn` uses. If it cannot have all of them, it is not stored.
+        the cached values that `fn` uses, however many, and in whichever namespace they are.
 
         If another caller is already computing the value, this call waits for the result. An error
         of `fn` is raised to all callers in this process that wait for it, and nothing is stored. If
@@ -367,7 +376,8 @@ class Cache(Generic[T]):
         before the computation then get the value. Each caller gets its own object.
 
         `type` is the type of this value, by default that of the cache. A model or a dataclass
-        needs it, because a value of the type JSON is read as a dict.
+        needs it. Without it, a hit has the classes of the result, such as tuples, sets, Decimals
+        and times. A result with other classes is returned but not stored, and a warning is logged.
 
         `stale_while_revalidate` is how long after its `ttl` a value is still returned, while it is
         computed again as the option `refresh` says. An invalidated value is not returned.
@@ -460,15 +470,17 @@ class Cache(Generic[T]):
         The default key consists of the qualified name of the function and its arguments. These can
         be JSON values, bytes, UUIDs, Decimals, times, enums, tuples and sets. A call with another
         object, such as `self`, raises `InvalidArgument`. So does the decoration of a function that
-        uses variables of an enclosing function. `ignore` names the parameters and the variables
-        that the result does not depend on, such as a database session.
+        uses variables of an enclosing function, `flask.g`, `request` or a context variable.
+        `ignore` names the parameters and the variables that the result does not depend on, such as
+        a database session.
 
         `key` is a function of the arguments, which replaces the default key. `tags` is such a
-        function or a list. An entry is a hit only for the function and the code that computed it.
+        function or a list. Each release of the function has its own entry. `forget` deletes all.
 
         Results are stored as the type of the return annotation, such as `list[User]` or `Decimal`.
-        A hit equals the result, and an instance of a subclass comes back as the annotated class. If
-        that is impossible, the result is returned but not stored, and a warning is logged.
+        A hit equals the result, and an instance of a subclass comes back as the annotated class.
+        Without an annotation, a hit has the classes of the result. If that is impossible, the
+        result is returned but not stored, and a warning is logged.
 
         Type checkers know `forget` only for the default key. Pass a key of your own to `delete`.
         """
@@ -501,8 +513,9 @@ class Cache(Generic[T]):
 
     async def delete(self, key: Id, *, timeout: float | None = None) -> bool:
         """Delete an entry. Return whether it existed. A running computation will not be stored."""
+        is_call = isinstance(key, CallKey)
         self._reader.expect_miss(key := check_key(key))
-        return await self._writer.delete(key, timeout)
+        return await self._writer.delete(key, timeout, with_variants=is_call)
 
     async def clear(self, *, timeout: float | None = None) -> None:
         """Delete all entries. Running computations will not be stored, in any process.

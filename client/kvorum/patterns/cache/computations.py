@@ -21,10 +21,12 @@ from math import inf
 from typing import Any, Final, Literal, TypeAlias
 
 from kvorum.errors import Conflict, InvalidArgument
+from kvorum.patterns.cache.metadata import Tag
 from kvorum.patterns.cache.reader import Lookup, Reader
-from kvorum.patterns.cache.records import Encoded, Plan, Records, Tag
+from kvorum.patterns.cache.records import Encoded, Plan, Records, Slot
 from kvorum.patterns.cache.result_types import decode_result, encode_result
-from kvorum.patterns.cache.writer import Writer
+from kvorum.patterns.cache.writer import MAX_LEASES, Writer
+from kvorum.patterns.shared.mistakes import warn_once
 from kvorum.patterns.shared.releasing import NO_ANSWER
 from kvorum.patterns.shared.single_flight import Flight, Flights, Work, enclosing_flights
 from kvorum.toolkit import DECLINED, enter_event_loop
@@ -51,13 +53,12 @@ class _Request:
     function: Callable[[], Awaitable[Any]]
     timeout: float | None
 
-    def flight(self, *, may_wait: bool = True) -> str:
+    def flight(self, seen: Lookup, *, may_wait: bool = True) -> str:
         """Calls share a computation only if this name is equal.
 
         A caller that has stopped waiting for other processes cannot join a flight that still waits.
         """
-        call = self.plan.call
-        return repr((self.plan.key, call and call.digest, may_wait))
+        return repr((*seen.slot, self.plan.call, may_wait))
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,19 +114,19 @@ class Computations:
     ) -> Any:
         seen = None
         try:
-            if (near := self._records.near) is not None:
+            if self._records.near is not None:
                 # A copy does not show that the store answers, so a guard must not see this hit.
                 # Without a guard, `load` is better: it lets other tasks run in a loop of hits.
                 is_guarded = self._guard is not nullcontext
                 copy = self._reader.peek(plan.key, plan, timeout) if is_guarded else None
                 if copy is None:
                     with self._guard():
-                        copy = await self._reader.load(near, plan.key, plan, timeout)
+                        copy = await self._reader.load(plan.key, plan, timeout)
                 if copy is not None and copy.is_fresh:
                     return self.hit(copy)
             began = next(self._order)
             with self._guard():
-                seen = await self._reader.look_up(plan, timeout)
+                seen = (await self._reader.read([plan.key], plan, timeout))[plan.key]
                 if seen.is_fresh:
                     return self.hit(seen)
                 await enter_event_loop()
@@ -165,7 +166,7 @@ class Computations:
         while True:
             may_wait = futile_waits < _MAX_FUTILE_WAITS
             work = self._work(request, seen, may_wait=may_wait)
-            computed = await self._flights.share(request.flight(may_wait=may_wait), work)
+            computed = await self._flights.share(request.flight(seen, may_wait=may_wait), work)
             if computed is None and not may_wait:
                 return DECLINED  # Callers with little time could keep starting doomed computations.
             if computed is not None and computed.serves(began, plan.tags):
@@ -177,15 +178,16 @@ class Computations:
                 return decode_result(plan.key, computed.encoded, plan.codec)
             before = seen
             with self._guard():
-                seen = await self._reader.look_up(plan, request.timeout)
+                seen = (await self._reader.read([plan.key], plan, request.timeout))[plan.key]
             if seen.is_fresh:
                 return self._use(seen)
             is_replaced = before.lease_revision not in (0, seen.lease_revision)
-            futile_waits += seen.lease_seconds is None or is_replaced
+            if seen.slot == before.slot:
+                futile_waits += seen.lease_seconds is None or is_replaced
 
     def _is_being_computed(self, request: _Request, seen: Lookup) -> bool:
         """Whether this or another process is computing the value."""
-        return seen.lease_seconds is not None or self._flights.is_under_way(request.flight())
+        return seen.lease_seconds is not None or self._flights.is_under_way(request.flight(seen))
 
     async def _refresh(self, request: _Request, seen: Lookup) -> _Computed | None:
         """Compute a stale value, unless a computation is already running.
@@ -212,10 +214,10 @@ class Computations:
                 raise
 
         if self._refresh_in == "background":
-            self._flights.keep(request.flight(), in_background)
+            self._flights.keep(request.flight(seen), in_background)
             return None
         try:
-            return await self._flights.share(request.flight(), work)
+            return await self._flights.share(request.flight(seen), work)
         except StoreIsAway:
             pass  # The log already shows the outage.
         except Exception:
@@ -240,12 +242,12 @@ class Computations:
             elif may_wait:
                 seconds = min(seen.lease_seconds, self._max_wait_seconds)
                 with self._guard():
-                    waiting = self._writer.await_release(plan.key, seen.revision, seconds)
+                    waiting = self._writer.await_release(seen.slot, seen.revision, seconds)
                     await flight.breakable(waiting)
             if computed is None and not may_wait:
                 self._records.bequeath(seen.generations(plan.tags))
                 started_at = next(self._order)
-                value = await flight.breakable(self._run(plan, request.function))
+                value = await self._run_in(flight, request)
                 self.counts["refused"] += 1
                 computed = _Computed(plan, value, self._encode(plan, value), started_at)
             return computed
@@ -264,13 +266,14 @@ class Computations:
             except Conflict:
                 return None
             except NO_ANSWER:
-                writer.release_after_outage(plan.key, token)
+                writer.release_after_outage(seen.slot, token)
                 raise
         must_release = True
         try:
             self._records.bequeath(lease.generations.items())
             started_at = next(self._order)
-            value = await flight.breakable(self._run(plan, request.function))
+            with writer.renewing(plan, lease):
+                value = await self._run_in(flight, request)
             computed_at = next(self._order)
             encoded, stored = self._encode(plan, value), None
             try:
@@ -280,18 +283,35 @@ class Computations:
                         stored = await writer.fill(plan, encoded, lease, inputs, timeout)
             except (*NO_ANSWER, StoreIsAway) as error:
                 must_release = False  # The caller should not wait for a second timeout.
-                writer.release_after_outage(plan.key, token)
+                writer.release_after_outage(seen.slot, token)
                 if not isinstance(error, StoreIsAway):
                     raise
             if stored is None:
                 self.counts["refused"] += 1
                 return _Computed(plan, value, encoded, started_at)
             must_release = False
-            self._reader.expect(plan.key, stored)
+            self._reader.expect(seen.slot, plan, stored)
             return _Computed(plan, value, encoded, started_at, computed_at)
         finally:
-            if must_release and not await writer.release(plan.key, lease.revision, timeout):
-                writer.release_after_outage(plan.key, token)
+            if must_release and not await writer.release(lease, timeout):
+                writer.release_after_outage(seen.slot, token)
+
+    async def _run_in(self, flight: Flight[Any], request: _Request) -> Any:
+        """Run the function. If it seems to hang, the other callers stop waiting for it."""
+
+        def dismiss() -> None:
+            flight.dismiss()
+            message = (
+                "a computation in the cache %r has lasted %s leases, so another caller takes over"
+                " and its result is not stored: if it does not hang, increase the option `lease`"
+            )
+            warn_once(_logger, message, self._records.name, str(MAX_LEASES))
+
+        timer = asyncio.get_running_loop().call_later(self._writer.max_seconds, dismiss)
+        try:
+            return await flight.breakable(self._run(request.plan, request.function))
+        finally:
+            timer.cancel()
 
     async def _run(self, plan: Plan, function: Callable[[], Awaitable[Any]]) -> Any:
         self.counts["computations"] += 1
@@ -304,7 +324,9 @@ class Computations:
         return await result
 
     def _encode(self, plan: Plan, value: object) -> Encoded | None:
-        return encode_result(self._records.entry_key(plan.key), value, plan.codec)
+        return encode_result(
+            self._records.entry_key(Slot(plan.key)), value, plan.codec, self._records.name
+        )
 
 
 def _has_lease_around(plan: Plan) -> bool:

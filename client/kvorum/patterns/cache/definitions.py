@@ -20,7 +20,7 @@ from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
-from typing import Any, Final
+from typing import Any, Final, ParamSpec, TypeVar, TypeVarTuple
 
 _UNBOUND: Final = object()
 
@@ -58,7 +58,7 @@ class Definition:
 
     def unknown_variables(self, ignore: Collection[str]) -> list[str]:
         """The variables that can differ between two functions with the same digest."""
-        unknown = {name for name, value in self._values if not _is_importable(value)}
+        unknown = {name for name, value in self._values if not _is_fixed(value)}
         return sorted(unknown.difference(ignore))
 
     def digest(self, *further: object) -> str:
@@ -129,13 +129,13 @@ def _look_up(names: dict[str, Any], path: str) -> object:
     return found
 
 
-def _is_importable(value: Any) -> bool:
-    """Whether this is a module, or a class or a function that its module has under its name."""
+def _is_fixed(value: Any) -> bool:
+    """Whether this is a module, a type parameter, or an importable class or function."""
     kind = type(value)  # `isinstance` would load a lazy object, such as Django's `request.user`.
     if issubclass(kind, type | FunctionType):
         names = getattr(sys.modules.get(value.__module__), "__dict__", {})
         return _look_up(names, value.__qualname__) is value
-    return issubclass(kind, ModuleType)
+    return issubclass(kind, ModuleType | TypeVar | TypeVarTuple | ParamSpec)
 
 
 def _describe_variable(value: Any) -> object:

@@ -5,8 +5,8 @@ The default key is `MODULE.FUNCTION:HASH`. Rules of this file:
 - The key is equal in all processes and versions, because each must be able to forget the entries of
   the others. It therefore depends on no `repr`, `hash` or order of a set.
 - Equal arguments have one key, so that each form of them can forget the entry. A function can still
-  tell them apart by their *details*, such as a subclass, a time zone or the order of a dict. The
-  entry has a digest of the details, and is a miss for other ones.
+  tell them apart by their *details*, such as a subclass, a time zone or the order of a dict. Each
+  form has its own variant of the entry.
 - An argument is refused unless its description and its details contain all of its data.
 """
 

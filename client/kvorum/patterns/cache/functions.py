@@ -16,7 +16,9 @@ from kvorum.codecs import Codec
 from kvorum.errors import InvalidArgument
 from kvorum.patterns.cache.definitions import Definition, signature_of
 from kvorum.patterns.cache.function_keys import describe, details, hash_of
-from kvorum.patterns.cache.records import Call, check_key, check_tags
+from kvorum.patterns.cache.metadata import check_tags
+from kvorum.patterns.cache.records import check_key
+from kvorum.patterns.cache.request_state import global_names, request_state_of
 from kvorum.patterns.cache.result_types import UNUSABLE_ANNOTATION, evaluate, result_type
 from kvorum.patterns.shared.arguments import Id, check_text
 
@@ -38,10 +40,11 @@ class CallKey(str):
     """The key of a call, which tells `get_or_compute` about the call."""
 
     __slots__ = ("call",)
-    call: Call
+    call: str
+    """The digest that tells the call from others with the same key."""
 
     @classmethod
-    def of(cls, key: str, call: Call) -> Self:
+    def of(cls, key: str, call: str) -> Self:
         self = cls(key)
         self.call = call
         return self
@@ -77,6 +80,7 @@ class FunctionCalls:
         is_simple = all(one.kind <= one.POSITIONAL_OR_KEYWORD for one in parameters)
         self._positional = [one.name for one in parameters] if is_simple else None
         self._check_response()
+        self._check_request_state()
         if key is None:
             self._check_default_key()
         elif not callable(key):
@@ -87,11 +91,14 @@ class FunctionCalls:
         for one in parameters:
             with suppress(TypeError):  # A loop can bind its variable as such a default.
                 defaults += [describe(one.default)] if one.name in ignore else []
-        self._call = Call(definition.digest(defaults))
+        # Up to 0.13.0, the entries of a function without an annotation had lost their classes.
+        is_annotated = definition.signature.return_annotation is not inspect.Signature.empty
+        self._call = definition.digest(defaults, *(() if is_annotated else ("shapes",)))
 
     @cached_property
     def type(self) -> Codec[Any]:
         """It is evaluated at the first call, because the annotation can use later names."""
+        self._check_request_state()  # The module can define such a variable after the function.
         return result_type(self._function, self._definition.name, self._codec)
 
     def key(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> CallKey:
@@ -107,7 +114,7 @@ class FunctionCalls:
         key, found = self._default_key(arguments, _CALL_ADVICE)
         if not found:
             return CallKey.of(key, self._call)
-        return CallKey.of(key, Call(hash_of([self._call.digest, found])[:32], has_details=True))
+        return CallKey.of(key, hash_of([self._call, found])[:32])
 
     def tags(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> tuple[str, ...]:
         tags = check_tags(self._tags(*args, **kwargs) if callable(self._tags) else self._tags)
@@ -116,7 +123,7 @@ class FunctionCalls:
                 self._check_template(tag, "tags=lambda {}: [f{!r}]", self._tags)
         return tags
 
-    def keys_to_forget(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> set[str]:
+    def keys_to_forget(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> set[CallKey]:
         """Positional arguments can include the ignored ones or not. All forms that fit count."""
         if self._key is not None:
             return {self.key(args, kwargs)}
@@ -128,7 +135,8 @@ class FunctionCalls:
         for parameters in (self._kept, of_method, list(signature.parameters.values())):
             try:
                 bound = signature.replace(parameters=parameters).bind_partial(*args, **named)
-                found.add(self._default_key(_with_defaults(bound), _FORGET_ADVICE)[0])
+                key, _ = self._default_key(_with_defaults(bound), _FORGET_ADVICE)
+                found.add(CallKey.of(key, self._call))
             except (TypeError, InvalidArgument) as error:
                 errors.append(error)
             if selves and not errors and args and not isinstance(args[0], Enum | None):
@@ -166,10 +174,11 @@ class FunctionCalls:
                 f"a lambda, a bound method or an object has no unique name for its keys: {_ADVICE}"
             )
         for name in self._ignore:
-            if name not in definition.signature.parameters and not definition.uses(name):
+            is_known = name in definition.signature.parameters or definition.uses(name)
+            if not is_known and name not in global_names(definition.original):
                 raise InvalidArgument(
                     f"ignore names {name!r}, which is no parameter of {definition.name}, and no "
-                    "variable of a function around it"
+                    "variable that it uses"
                 )
         if unknown := definition.unknown_variables(self._ignore):
             raise InvalidArgument(
@@ -178,6 +187,18 @@ class FunctionCalls:
                 "result of another one. Make them arguments, or build the key from them with "
                 "key=lambda. If they are the same for all callers, like the database in a factory "
                 f"of applications, pass ignore={[*self._ignore, *unknown]}"
+            )
+
+    def _check_request_state(self) -> None:
+        if callable(self._key):
+            return
+        if names := sorted(request_state_of(self._definition.original) - {*self._ignore}):
+            raise InvalidArgument(
+                f"{self._definition.name} reads {', '.join(names)}, which can differ for each "
+                "request, but is no part of its key. A caller could get the result of another "
+                "one. Pass what it needs as an argument, or build the key from it with key=lambda. "
+                "If the result does not depend on it, as with a database connection, use the "
+                f"default key with ignore={[*self._ignore, *names]}"
             )
 
     def _check_constant_key(self) -> None:

@@ -1,10 +1,12 @@
-"""Divides many entries among transactions, and runs these concurrently."""
+"""Divides many entries or tags among transactions, and runs these concurrently."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
+from itertools import batched
 from typing import Final, TypeVar
 
+from kvorum.patterns.cache.metadata import Name
 from kvorum.toolkit import enter_event_loop
 
 T = TypeVar("T")
@@ -24,6 +26,16 @@ def groups_of(records: Mapping[T, AbstractSet[object]], most: int) -> list[list[
         groups[-1].append(entry)
         used.update(own)
     return groups
+
+
+def by_place[N: Name](names: Iterable[N], most: int) -> list[Sequence[N]]:
+    """Divide records into parts of at most `most`, so that one transaction can use each part."""
+    places: dict[object, list[N]] = {}
+    for name in names:
+        # In a partitioned namespace, the name of a cache selects the partition.
+        where = None if isinstance(name, str) else name.place and (name.place, name.cache)
+        places.setdefault(where, []).append(name)
+    return [part for own in places.values() for part in batched(own, most, strict=False)]
 
 
 async def concurrently(

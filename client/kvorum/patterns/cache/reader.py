@@ -1,9 +1,13 @@
-"""Reads the entries of a cache, and decides whether they are valid. records.py has the rules."""
+"""Reads the entries of a cache, and decides whether they are valid. records.py has the rules.
+
+`Reader._examine` makes every decision, from the records that were read so far. `Reader.read` gets
+these records from the store. `peek` and `load` are the fast path for copies in this process.
+"""
 
 import asyncio
 import logging
 from collections import OrderedDict
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final
@@ -11,19 +15,19 @@ from typing import Any, Final
 from kvorum import limits
 from kvorum.codecs import Codec
 from kvorum.entry import Entry, instant
+from kvorum.errors import NamespaceNotFound, PermissionDenied
+from kvorum.kv import KV
 from kvorum.model import AtomicResult
-from kvorum.patterns.cache.groups import concurrently, groups_of
+from kvorum.patterns.cache.groups import by_place, concurrently, groups_of
+from kvorum.patterns.cache.metadata import FORMAT, Metadata, Name, Tag, metadata_of
 from kvorum.patterns.cache.records import (
-    FORMAT,
     MIN_TAG_SECONDS,
     REMEMBERED_KEYS,
     Encoded,
     Generation,
-    Metadata,
     Plan,
     Records,
-    Tag,
-    decode_metadata,
+    Slot,
 )
 from kvorum.patterns.cache.result_types import decode_result
 from kvorum.patterns.near_cache import NearCache
@@ -35,10 +39,14 @@ _logger: Final = logging.getLogger("kvorum.patterns")
 _PAUSE_SECONDS: Final = 0.1
 """The shortest time after which a call for a lease is repeated."""
 
+_MANY_RECORDS: Final = 200
+_REMEMBERED_LARGE_KEYS: Final = 100
+"""For how many keys with `_MANY_RECORDS` a cache remembers these."""
+
 _NO_ENTRY: Final = Metadata({})
 
-_Found = Mapping[str, Entry[Any] | None]
-"""Records by their keys in the store."""
+type _Found = dict[Name, Entry[Any] | None]
+"""The records that were read. None is an absent one."""
 
 
 @dataclass(slots=True)
@@ -46,24 +54,33 @@ class Lookup:
     """What a read has found for a key."""
 
     found: _Found
+    slot: Slot
+    """Where the entry for this caller is."""
+    entry: Entry[bytes] | None
+    """The stored entry, valid or not."""
     metadata: Metadata
-    entry_revision: int = 0
-    """The revision of the stored entry, valid or not. 0 if there is none."""
+    needed: Sequence[Name]
+    """The records that the decision needs besides the main entry."""
     value: Any = DECLINED
     """`DECLINED` unless the entry is valid for the caller."""
     is_fresh: bool = False
     """The entry is valid, and its `ttl` is not over."""
     revision: int = 0
-    """The revision of the store. Like the lease, it is known only after `look_up`."""
+    """The revision of the store. Like the lease, only a miss of `read` with a plan has it."""
     lease_seconds: float | None = None
-    """How long another caller may compute the value at most. None if there is no lease."""
+    """When the lease of another caller ends, unless it is renewed. None if there is no lease."""
     lease_revision: int = 0
     """The revision of the lease record, or 0 if there is none. A record without a TTL does not
     count as a lease, and `acquire` replaces it."""
 
+    @property
+    def origin(self) -> str | None:
+        """The origin of an entry that a cached function has computed."""
+        return _origin(self.entry, self.metadata) if self.entry and self.metadata.call else None
+
     def generations(self, tags: Iterable[Tag]) -> Iterator[tuple[Tag, Generation]]:
         """The state of some tags of the entry or of the plan."""
-        return ((tag, Generation.of(self.found[tag.key])) for tag in tags)
+        return ((tag, Generation.of(self.found[tag.name])) for tag in tags)
 
 
 class Reader:
@@ -73,238 +90,287 @@ class Reader:
         self._records = records
         self._codec = codec
         self._consistency = consistency
-        self._remembered: OrderedDict[str, Sequence[str]] = OrderedDict()
-        """For each key, the other records that its entry depended on when it was last used."""
+        self._remembered: OrderedDict[Hashable, Sequence[Name]] = OrderedDict()
+        """For each key and call, the other records that its entry needed when it was last used."""
+        self._remembered_large: OrderedDict[Hashable, Sequence[Name]] = OrderedDict()
         self._lifetimes: dict[str, Deadline] = {}
         """For keys whose last hit needed only the entry, the time until this entry expires."""
 
-    async def look_up(self, plan: Plan, timeout: float | None) -> Lookup:
-        """Like `read`, with the lease unless the entry is fresh.
+    # The decision
 
-        If a hit is likely, a plain get comes first, because it is cheaper than a transaction.
-        """
-        key = plan.key
-        if not plan.tags and (lifetime := self._lifetimes.get(key)) and lifetime.seconds_left:
-            if (seen := (await self.read([key], plan, timeout))[key]).is_fresh:
+    def _examine(self, key: str, plan: Plan | None, found: _Found) -> Lookup | Sequence[Name]:
+        """Judge the entry of a key. If `found` lacks records for this, return all needed names."""
+        records, slot = self._records, Slot(key)
+        entry, metadata = self._with_metadata(found[records.entry_key(slot)])
+        needed: Sequence[Name] = ()
+        if entry and plan and plan.call and metadata.call and not _suits(metadata, plan):
+            slot = plan.variant(_origin(entry, metadata))
+            needed = (name := records.entry_key(slot),)
+            if name not in found:
+                return needed
+            entry, metadata = self._with_metadata(found[name])
+        if entry is None or metadata is _NO_ENTRY or (plan and not _suits(metadata, plan)):
+            return Lookup(found, slot, entry, metadata, needed)
+        needed = (*needed, *metadata.names)
+        if metadata.turns_stale:
+            needed = (*needed, records.fresh_key(slot, is_appended=metadata.appended_bytes > 0))
+        if not all(map(found.__contains__, needed)):
+            return needed
+        seen = Lookup(found, slot, entry, metadata, needed)
+        for tag, name in zip(metadata.captured, metadata.names, strict=True):
+            if not self._is_current(entry, metadata, tag, found[name]):
                 return seen
-            self.expect_miss(key)
-        return (await self.read([key], plan, timeout, with_lease=True))[key]
+        end = len(entry.value) - metadata.appended_bytes
+        middle = end - metadata.notes_bytes
+        encoded = Encoded(entry.value[:middle], entry.value[middle:end])
+        seen.value = decode_result(entry.key, encoded, self._codec if plan is None else plan.codec)
+        seen.is_fresh = seen.value is not DECLINED and (
+            not metadata.turns_stale or found[needed[-1]] is not None
+        )
+        return seen
+
+    def _with_metadata(self, entry: Entry[bytes] | None) -> tuple[Entry[bytes] | None, Metadata]:
+        if entry is None:
+            return None, _NO_ENTRY
+        if (metadata := metadata_of(entry, self._records.name)) is None:
+            _logger.warning("%r counts as missing, because its metadata is invalid", entry.key)
+            return entry, _NO_ENTRY
+        return entry, metadata
+
+    def _is_current(
+        self, entry: Entry[Any], metadata: Metadata, tag: Tag, record: Entry[Any] | None
+    ) -> bool:
+        """Whether the entry is valid with this record of one of its tags."""
+        generation = metadata.captured[tag]
+        if record is None:
+            is_kept_longer = not generation and not metadata.appended_bytes
+            kept_seconds = self._records.tag_seconds() if is_kept_longer else MIN_TAG_SECONDS
+            return not self._records.evicts(tag.place) and not _outlives(entry, kept_seconds)
+        at_ms = metadata.captured_at_ms
+        if record.revision != generation or (at_ms and record.updated_at > instant(at_ms)):
+            return False
+        # An import writes the keys in order, so it also writes tags after entries without the time.
+        return tag.place is not None or generation < entry.revision
+
+    # The store
 
     async def read(
-        self,
-        wanted: Iterable[str],
-        plan: Plan | None,
-        timeout: float | None,
-        *,
-        with_lease: bool = False,
+        self, wanted: Iterable[str], plan: Plan | None, timeout: float | None
     ) -> dict[str, Lookup]:
-        """Read each entry at one revision with the records that decide whether it is valid.
+        """Read the entries with the records that decide whether they are valid.
 
-        Only the entry tells which records these are. If they are neither remembered nor tags of the
-        plan, a second round trip is necessary.
+        Only an entry tells which records these are. If they are neither remembered nor tags of the
+        plan, another round trip is necessary. A miss with a plan includes the lease.
         """
-        records = self._records
-        own = [] if plan is None else [tag.key for tag in plan.tags]
-        leases = [records.lease_key(plan.key)] if plan and with_lease else []
-        entry_keys = {key: records.entry_key(key) for key in wanted}
-        pending = {
-            key: {entry_key, *own, *leases, *self._remembered.get(key, ())}
-            for key, entry_key in entry_keys.items()
-        }
+        pending = {key: self._guess(key, plan) for key in wanted}
         lookups: dict[str, Lookup] = {}
 
         async def read_group(group: Sequence[str]) -> None:
-            names = list({name for key in group for name in pending[key]})
-            found, result = await self._get(names, deadline.left())
+            found, result = await self._get({n for key in group for n in pending[key]}, deadline)
             for key in group:
-                stored, metadata = self._with_metadata(found[entry_keys[key]])
-                needed = self._needed(key, metadata)
-                if not pending[key].issuperset(needed):
-                    pending[key].update(needed)
-                    continue
-                del pending[key]
-                self._remember(key, needed)
-                if not (metadata.has_foreign_tags and self._has_copy(stored)):
-                    records.forget(key, metadata.captured)
-                seen = lookups[key] = self._judge(stored, metadata, needed, found, plan)
-                seen.entry_revision = _revision(found[entry_keys[key]])
-                if leases and result and not seen.is_fresh:
-                    lease = found[leases[0]]
-                    seen.revision, seen.lease_revision = result.revision, _revision(lease)
-                    seen.lease_seconds = _remaining_seconds(lease, result.at)
-                elif leases and result and stored and stored.expires_at and not needed:
-                    self._expect_hits(key, (stored.expires_at - result.at).total_seconds())
+                seen = self._examine(key, plan, found)
+                if not isinstance(seen, Lookup):
+                    pending[key].update(seen)
+                elif plan and not seen.is_fresh and not self._note_lease(seen, plan, result):
+                    pending[key].update(self._for_computing(seen.slot, plan))
+                else:
+                    del pending[key]
+                    lookups[key] = seen
+                    self._learn(seen, plan, result)
 
-        deadline = Deadline.of(records.kv, timeout)
+        deadline = Deadline.of(self._records.kv, timeout)
         while pending:
             await concurrently(read_group, groups_of(pending, limits.MAX_TRANSACTION_OPERATIONS))
             if pending and plan is not None:
                 # Within `together`, the later functions have run during the first round trip.
-                deadline = Deadline.of(records.kv, timeout)
+                deadline = Deadline.of(self._records.kv, timeout)
         return lookups
 
-    async def _get(self, names: list[str], seconds: float) -> tuple[_Found, AtomicResult | None]:
-        kv, consistency = self._records.kv, self._consistency
+    def _guess(self, key: str, plan: Plan | None) -> set[Name]:
+        """The records for the first round trip. A likely hit is a plain get, which is cheaper."""
+        slot, call = Slot(key), (key, plan and plan.call)
+        others = self._remembered.get(call) or self._remembered_large.get(call, ())
+        names = {self._records.entry_key(slot), *others}
+        if plan and (plan.tags or not ((left := self._lifetimes.get(key)) and left.seconds_left)):
+            names.update(self._for_computing(slot, plan))
+        return names
+
+    def _for_computing(self, slot: Slot, plan: Plan) -> list[str]:
+        return [self._records.lease_key(slot), *(tag.key for tag in plan.tags)]
+
+    def _note_lease(self, seen: Lookup, plan: Plan, result: AtomicResult | None) -> bool:
+        """Complete a miss. Return False if the records for a computation were not read."""
+        names = self._for_computing(seen.slot, plan)
+        if result is None or not all(map(seen.found.__contains__, names)):
+            return False
+        lease = seen.found[names[0]]
+        seen.revision, seen.lease_revision = result.revision, revision_of(lease)
+        seen.lease_seconds = _remaining_seconds(lease, result.at)
+        return True
+
+    async def _get(
+        self, names: Collection[Name], deadline: Deadline
+    ) -> tuple[_Found, AtomicResult | None]:
+        """Return the records, and the result of the earliest transaction in the cache's own place.
+
+        Several transactions are as safe as one: each sees the writes from before the call.
+        """
+        records, consistency = self._records, self._consistency
         if len(names) == 1:
-            entry = await kv.get(names[0], type="bytes", consistency=consistency, timeout=seconds)
-            return {names[0]: entry}, None
-        reading = kv.atomic()
-        for name in names:
-            reading.get(name, type="bytes")
-        result = await reading.commit(consistency=consistency, timeout=seconds)
-        return dict(zip(names, result.results, strict=True)), result
+            [name] = map(str, names)
+            seconds = deadline.left()
+            entry = await records.kv.get(
+                name, type="bytes", consistency=consistency, timeout=seconds
+            )
+            return {name: entry}, None
+        found: _Found = {}
+        results: list[AtomicResult] = []
 
-    async def get_many(self, wanted: Collection[str], timeout: float | None) -> dict[str, Lookup]:
-        """Like `read` without a plan, but prefer the copies of the near cache."""
-        if (near := self._records.near) is None:
-            return await self.read(wanted, None, timeout)
-        deadline = Deadline.of(self._records.kv, timeout)
-        copies = {key: self.peek(key, None, None) for key in wanted}
+        async def get(kv: KV, part: Sequence[Name]) -> AtomicResult:
+            reading = kv.atomic()
+            for name in part:
+                reading.get(name if isinstance(name, str) else name.key, type="bytes")
+            result = await reading.commit(consistency=consistency, timeout=deadline.left())
+            found.update(zip(part, result.results, strict=True))
+            return result
 
-        async def load(key: str) -> None:
-            copies[key] = await self.load(near, key, None, deadline.left())
+        async def get_part(part: Sequence[Name]) -> None:
+            if isinstance(first := part[0], str):
+                results.append(await get(records.kv, part))
+                return
+            try:
+                await get(records.store(first.place), part)
+            except NamespaceNotFound, PermissionDenied:
+                records.lose(first.place)
+                found.update(dict.fromkeys(part, _UNREADABLE))
 
-        missing = [key for key in wanted if copies[key] is None]
-        await concurrently(load, missing, at_once=limits.MAX_TRANSACTION_OPERATIONS)
-        lookups = {key: seen for key, seen in copies.items() if seen is not None}
-        if others := copies.keys() - lookups.keys():
-            lookups |= await self.read(others, None, deadline.left())
-        return lookups
+        await concurrently(get_part, by_place(names, limits.MAX_TRANSACTION_OPERATIONS))
+        return found, min(results, key=lambda result: result.revision)
+
+    def _learn(self, seen: Lookup, plan: Plan | None, result: AtomicResult | None) -> None:
+        """Prepare the next read of the key."""
+        slot, entry = seen.slot, seen.entry
+        self._remember(slot, plan, seen.needed)
+        if (near := self._records.near) is not None and not (
+            seen.metadata.has_foreign_tags and _has_copy(near, entry)
+        ):
+            self._records.forget(slot, seen.metadata.captured)
+        if not seen.is_fresh:
+            self.expect_miss(slot.key)
+        elif plan and result and entry and entry.expires_at and not seen.needed:
+            if len(self._lifetimes) >= REMEMBERED_KEYS:
+                self._lifetimes.clear()
+            self._lifetimes[slot.key] = Deadline((entry.expires_at - result.at).total_seconds())
+
+    def expect(self, slot: Slot, plan: Plan, needed: Sequence[Name]) -> None:
+        """Prepare the first read of an entry that this process has stored."""
+        own = [self._records.entry_key(slot)] if slot.variant else []
+        self._remember(slot, plan, [*own, *needed])
+
+    def expect_miss(self, key: str) -> None:
+        self._lifetimes.pop(key, None)
+
+    def _remember(self, slot: Slot, plan: Plan | None, needed: Sequence[Name]) -> None:
+        call = slot.key, plan and plan.call
+        self._remembered.pop(call, None)
+        self._remembered_large.pop(call, None)
+        if not needed:
+            return
+        is_large = len(needed) > _MANY_RECORDS
+        remembered = self._remembered_large if is_large else self._remembered
+        remembered[call] = [*needed, self._records.lease_key(slot)] if slot.variant else needed
+        if len(remembered) > (_REMEMBERED_LARGE_KEYS if is_large else REMEMBERED_KEYS):
+            remembered.popitem(last=False)
+
+    # Copies in this process
 
     def peek(self, key: str, plan: Plan | None, timeout: float | None) -> Lookup | None:
         """Like `read`, from the near cache or a store in this process. None if that is not enough.
 
         The tags are read after the entry, so no earlier invalidation is missed.
         """
-        near = self._records.near
+        seen = self._examine_copies(key, plan, {}, timeout)
+        return seen if isinstance(seen, Lookup) else None
 
-        def get(name: str) -> Entry[bytes] | None:
-            if near is None:
-                return local_reads.peek(self._records.kv, name, timeout)
-            return near.peek(name, type="bytes")
-
-        try:
-            stored = get(self._records.entry_key(key))
-            metadata = decode_metadata(stored.metadata, self._records.name) if stored else _NO_ENTRY
-            if metadata is None or (near is not None and metadata.has_foreign_tags):
-                return None
-            needed = self._needed(key, metadata)
-            found = {other: get(other) for other in needed}
-        except KeyError:
+    async def load(self, key: str, plan: Plan | None, timeout: float | None) -> Lookup | None:
+        """Like `peek`, but let the near cache load the missing copies. None if there is none."""
+        if (near := self._records.near) is None:
             return None
-        is_replaced = metadata.turns_stale and _revision(found[needed[-1]]) > _revision(stored)
-        if near is None and is_replaced:  # The record for freshness belongs to a later entry.
-            return None
-        return self._judge(stored, metadata, needed, found, plan)
-
-    async def load(
-        self, near: NearCache, key: str, plan: Plan | None, timeout: float | None
-    ) -> Lookup | None:
-        """Like `peek`, but load the missing copies. Tags of other caches have none."""
         await enter_event_loop()
         deadline = Deadline.of(self._records.kv, timeout)
-        entry = await near.get(self._records.entry_key(key), type="bytes", timeout=deadline.left())
-        stored, metadata = self._with_metadata(entry)
-        if metadata.has_foreign_tags:
-            return None
-        found = {}
-        if needed := self._needed(key, metadata):
-            reads = (near.get(other, type="bytes", timeout=deadline.left()) for other in needed)
-            found = dict(zip(needed, await asyncio.gather(*reads), strict=True))
-        return self._judge(stored, metadata, needed, found, plan)
+        found: _Found = {}
 
-    def expect(self, key: str, metadata: Metadata) -> None:
-        """Prepare the first read of an entry that this process has stored."""
-        self._remember(key, self._needed(key, metadata))
+        async def get(name: str) -> None:
+            found[name] = await near.get(name, type="bytes", timeout=deadline.left())
 
-    def expect_miss(self, key: str) -> None:
-        self._lifetimes.pop(key, None)
-
-    def _expect_hits(self, key: str, seconds: float) -> None:
-        if len(self._lifetimes) >= REMEMBERED_KEYS:
-            self._lifetimes.clear()
-        self._lifetimes[key] = Deadline(seconds)
-
-    def _has_copy(self, entry: Entry[bytes] | None) -> bool:
-        """Whether the near cache has this version of the entry."""
-        if entry is None or (near := self._records.near) is None:
-            return False
-        try:
-            return _revision(near.peek(entry.key, type="bytes")) == entry.revision
-        except KeyError:
-            return False
-
-    def _with_metadata(self, entry: Entry[bytes] | None) -> tuple[Entry[bytes] | None, Metadata]:
-        if entry is None:
-            return None, _NO_ENTRY
-        if (metadata := decode_metadata(entry.metadata, self._records.name)) is None:
-            _logger.warning("%r counts as missing, because its metadata is invalid", entry.key)
-            return None, _NO_ENTRY
-        return entry, metadata
-
-    def _needed(self, key: str, metadata: Metadata) -> list[str]:
-        """The keys of the tags of an entry, and then that of its record for freshness."""
-        needed = [tag.key for tag in metadata.captured]
-        return [*needed, self._records.fresh_key(key)] if metadata.turns_stale else needed
-
-    def _judge(
-        self,
-        stored: Entry[bytes] | None,
-        metadata: Metadata,
-        needed: Sequence[str],
-        found: _Found,
-        plan: Plan | None,
-    ) -> Lookup:
-        seen = Lookup(found, metadata)
-        if stored is None or not (plan is None or _suits(metadata, plan)):
-            return seen
-        for generation, name in zip(metadata.captured.values(), needed, strict=False):
-            if not self._is_current(stored, metadata, generation, found[name]):
-                return seen
-        end = len(stored.value) - metadata.notes_bytes
-        encoded = Encoded(stored.value[:end], stored.value[end:])
-        seen.value = decode_result(stored.key, encoded, self._codec if plan is None else plan.codec)
-        seen.is_fresh = seen.value is not DECLINED and (
-            not metadata.turns_stale or found[needed[-1]] is not None
-        )
+        while isinstance(seen := self._examine_copies(key, plan, found, timeout), list):
+            await concurrently(get, seen, at_once=limits.MAX_TRANSACTION_OPERATIONS)
+        if len(found) > 1:
+            await asyncio.sleep(0)  # A loop of such hits lets other tasks run.
         return seen
 
-    def _is_current(
-        self, entry: Entry[Any], metadata: Metadata, generation: int, record: Entry[Any] | None
-    ) -> bool:
-        """Whether the entry is valid with this record of one of its tags."""
-        if record is None:
-            kept_seconds = MIN_TAG_SECONDS if generation else self._records.tag_seconds()
-            return not self._records.evicts() and not _outlives(entry, kept_seconds)
-        at_ms = metadata.captured_at_ms
-        if at_ms is not None and record.updated_at > instant(at_ms):
-            return False
-        # An import writes the keys in order, so it also writes tags after entries without the time.
-        return record.revision == generation < entry.revision
+    def _examine_copies(
+        self, key: str, plan: Plan | None, found: _Found, timeout: float | None
+    ) -> Lookup | list[str] | None:
+        """Add local records to `found`. Return the missing keys, or None if copies cannot help."""
+        records, near = self._records, self._records.near
+        seen: Lookup | Sequence[Name] = (records.entry_key(Slot(key)),)
+        while not isinstance(seen, Lookup):
+            missing = []
+            for name in seen:
+                if name in found:
+                    continue
+                if not isinstance(name, str) or (near and not name.startswith(records.prefix)):
+                    return None
+                try:
+                    found[name] = (
+                        near.peek(name, type="bytes")
+                        if near
+                        else local_reads.peek(records.kv, name, timeout)
+                    )
+                except KeyError:
+                    missing.append(name)
+            if missing:
+                return missing
+            seen = self._examine(key, plan, found)
+        if near is None and seen.is_fresh and seen.metadata.turns_stale:
+            is_of_later_entry = revision_of(found[seen.needed[-1]]) > revision_of(seen.entry)
+            return None if is_of_later_entry else seen
+        return seen
 
-    def _remember(self, key: str, others: Sequence[str]) -> None:
-        self._remembered.pop(key, None)
-        if others:
-            self._remembered[key] = others
-            if len(self._remembered) > REMEMBERED_KEYS:
-                self._remembered.popitem(last=False)
+
+_UNREADABLE: Final[Entry[Any]] = Entry("", None, -1, 0, 0, instant(0), None, b"", (), None, None)
+"""Stands for a tag in a place that cannot be read. No entry has captured its generation."""
+
+
+def revision_of(record: Entry[Any] | None) -> int:
+    return 0 if record is None else record.revision
 
 
 def _suits(metadata: Metadata, plan: Plan) -> bool:
     """Whether the entry can replace the computation of this caller."""
     if metadata.format < FORMAT or not all(map(metadata.captured.__contains__, plan.tags)):
         return False
-    return plan.call is None or metadata.call in (None, plan.call.digest)
+    return plan.call is None or metadata.call in (None, plan.call)
+
+
+def _origin(entry: Entry[Any], metadata: Metadata) -> str:
+    """A revision alone could occur again after an export and an import."""
+    return metadata.origin or f"{entry.revision}-{round(entry.updated_at.timestamp() * 1000)}"
+
+
+def _has_copy(near: NearCache, entry: Entry[bytes] | None) -> bool:
+    """Whether the near cache has this version of the entry."""
+    try:
+        return bool(entry and revision_of(near.peek(entry.key, type="bytes")) == entry.revision)
+    except KeyError:
+        return False
 
 
 def _outlives(entry: Entry[Any], kept_seconds: float) -> bool:
     """Whether an invalidation that is kept for this time can expire before the entry."""
     end = entry.expires_at
     return end is None or (end - entry.updated_at).total_seconds() > kept_seconds
-
-
-def _revision(record: Entry[Any] | None) -> int:
-    return 0 if record is None else record.revision
 
 
 def _remaining_seconds(lease: Entry[Any] | None, now: datetime) -> float | None:

@@ -8,10 +8,11 @@ Which results are stored is frozen, because each change makes a correct program 
 other hits. `RESULTS` in tests/support/client/annotated_values.py is the table. The remedy for any
 other result is its annotation.
 
-Without an annotation or a `type`, JSON would turn a model into a dict. Such a result is refused.
+Without an annotation or a `type`, a hit has exactly the classes of the result, which
+value_shapes.py notes. A result with other classes is not stored, and one with a model is refused.
 
 What JSON cannot say follows it as a second line of JSON, the *notes*: the unset fields of models,
-and whether a result without an annotation is a tuple, like the body and the status of a view.
+or the shape of a result without a type.
 """
 
 import inspect
@@ -19,7 +20,7 @@ import json
 import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass, field
-from datetime import date
+from datetime import date, datetime
 from functools import lru_cache, partial
 from types import SimpleNamespace
 from typing import Any, Final, get_args, get_origin, get_type_hints
@@ -40,6 +41,7 @@ from kvorum.limits import MAX_VALUE_BYTES
 from kvorum.patterns.cache.definitions import signature_of
 from kvorum.patterns.cache.records import Encoded
 from kvorum.patterns.cache.unset_fields import apply_unset, levels, note_unset
+from kvorum.patterns.cache.value_shapes import SCALARS, flatten, restore
 from kvorum.patterns.shared.mistakes import warn_once
 from kvorum.patterns.shared.read_only import PLAIN_TYPES
 from kvorum.patterns.shared.recurrence import occurs_again
@@ -48,17 +50,23 @@ from kvorum.toolkit._inner import differences, field_names, types_at
 
 _logger: Final = logging.getLogger("kvorum.patterns")
 
+_NOT_CACHED: Final = "a result of %s is not cached, because %s: %s"
+
 _EXAMINED_ITEMS: Final = 200
 """How many items of each level of a value `set` examines for models. Examining all of them would
 add a third to its CPU time."""
 _MARKS_OF_MODELS: Final = ("__dataclass_fields__", "__pydantic_fields__", "__struct_config__")
+_OF_MESSAGE_PACK: Final = SCALARS | {bytes, datetime}
 UNUSABLE_ANNOTATION: Final[tuple[type[Exception], ...]] = (NameError, SyntaxError, *JSON.errors)
 """An annotation can use a name that only type checkers import, or a class without a codec."""
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class _UnannotatedCodec(Codec[Any]):
     """The plain codec of a cached function without an annotation."""
+
+    function: str
+    """The name of the function."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -69,6 +77,7 @@ class _ResultCodec(Codec[Any]):
     """The name of the function."""
     advice: str
     """What to do if a result cannot be stored."""
+    is_annotation_usable: bool
     may_replace: Callable[[object, type, type], bool]
     changes: list[str] = field(default_factory=list)
     """Why the first result was not stored. The warning always gives this reason, so that it is
@@ -79,11 +88,13 @@ def result_type(function: Callable[..., Any], name: str, default: Codec[Any]) ->
     """Return the codec for the results of a function, in a cache with this type."""
     annotation = signature_of(function).return_annotation
     if annotation is inspect.Signature.empty and is_plain(default):
-        return _UnannotatedCodec(default.name, default.encode, default.decode, default.errors)
+        return _UnannotatedCodec(
+            default.name, default.encode, default.decode, default.errors, function=name
+        )
     is_ours = is_plain(default) or isinstance(default, ModelCodec)
     if annotation is inspect.Signature.empty or not is_ours:
         return default
-    codec = default
+    codec, is_usable = default, True
     advice = "let the return annotation name the classes of the result and of its parts"
     try:
         returned = evaluate(annotation, inspect.unwrap(function))
@@ -96,6 +107,9 @@ def result_type(function: Callable[..., Any], name: str, default: Codec[Any]) ->
             advice = "MessagePack keeps no tuples, enums or subclasses, so return plain values"
     except UNUSABLE_ANNOTATION as error:
         advice, returned = f"the return annotation cannot be used: {error}", Any
+        is_usable = False
+        if isinstance(error, NameError):
+            advice += ". Import this name at run time, and not only for type checkers"
     return _ResultCodec(
         codec.name,
         codec.encode,
@@ -103,6 +117,7 @@ def result_type(function: Callable[..., Any], name: str, default: Codec[Any]) ->
         codec.errors,
         function=name,
         advice=advice,
+        is_annotation_usable=is_usable,
         may_replace=lru_cache(maxsize=1024)(partial(_may_replace, returned)),
     )
 
@@ -129,40 +144,67 @@ def evaluate(annotation: object, function: object) -> object:
     return get_args(returned)[-1] if get_origin(returned) in (Awaitable, Coroutine) else returned
 
 
-def encode_result(key: str, value: object, codec: Codec[Any]) -> Encoded | None:
+def encode_result(key: str, value: object, codec: Codec[Any], cache: str) -> Encoded | None:
     """Encode a computed value. Return None if a hit would differ from it.
 
     Raises `InvalidArgument` if the value cannot be encoded at all, and for a model that would be
     read as a dict.
     """
+    if isinstance(codec, _ResultCodec):
+        return _encode_annotated(key, value, codec)
+    if is_plain(codec):
+        return _encode_with_shape(key, value, codec, cache)
+    return Encoded(encode_value(value, codec, key))
+
+
+def _encode_annotated(key: str, value: object, codec: _ResultCodec) -> Encoded | None:
     try:
         data = encode_value(value, codec, key)
+    except LimitExceeded:
+        raise
     except InvalidArgument as error:
-        if not isinstance(codec, _ResultCodec) or isinstance(error, LimitExceeded):
-            raise
         try:  # With the classes that the value has, it may still be read as the annotated ones.
             plain = _with_text_keys(value)
             data = json.dumps(plain, default=_dump, allow_nan=False, ensure_ascii=False).encode()
         except JSON.errors:
-            raise error from None
-    change = _change(value, data, codec) if isinstance(codec, _ResultCodec) else None
-    if change == "":
+            if codec.is_annotation_usable:
+                raise error from None
+            raise InvalidArgument(f"{codec.advice}. Without it, {error}") from None
+    if not (change := _change(value, data, codec)):
         encoded = _with_notes(data, {} if is_plain(codec) else note_unset(value))
         if len(data) + len(encoded.notes) <= MAX_VALUE_BYTES:
             return encoded
         change = "it is too large with the list of its unset fields"
     if is_plain(codec) and _holds_model(value):
-        raise InvalidArgument(
-            f"the computed value for {key!r} is or contains a model, which would be read as a "
-            "dict: annotate the return type of the cached function, or pass type="
-        )
-    if not isinstance(codec, _ResultCodec):
-        is_tuple = isinstance(codec, _UnannotatedCodec) and type(value) is tuple
-        return _with_notes(data, {"tuple": True} if is_tuple else {})
-    codec.changes[:] = codec.changes or [str(change)]
-    message = "a result of %s is not cached, because %s: %s"
-    warn_once(_logger, message, codec.function, *codec.changes, codec.advice)
+        raise _read_as_dict(key, None if codec.is_annotation_usable else codec.advice)
+    codec.changes[:] = codec.changes or [change]
+    warn_once(_logger, _NOT_CACHED, codec.function, *codec.changes, codec.advice)
     return None
+
+
+def _encode_with_shape(key: str, value: object, codec: Codec[Any], cache: str) -> Encoded | None:
+    lost: list[type] = []
+    try:
+        plain, shape = flatten(value, SCALARS if codec.name == "json" else _OF_MESSAGE_PACK, lost)
+    except RecursionError:
+        raise InvalidArgument(f"the value for {key!r} contains itself, or is too deep") from None
+    data = encode_value(plain, codec, key)
+    if not lost:
+        return _with_notes(data, {"shape": shape} if shape else {})
+    if any(hasattr(kind, mark) for kind in lost for mark in _MARKS_OF_MODELS):
+        raise _read_as_dict(key)
+    source = codec.function if isinstance(codec, _UnannotatedCodec) else f"the cache {cache!r}"
+    change = f"its {lost[0].__name__} would be read as another class"
+    advice = "name this class in the return annotation or in type=, or return a built-in class"
+    warn_once(_logger, _NOT_CACHED, source, change, advice)
+    return None
+
+
+def _read_as_dict(key: str, advice: str | None = None) -> InvalidArgument:
+    return InvalidArgument(
+        f"the computed value for {key!r} is or contains a model, which would be read as a dict: "
+        + (advice or "annotate the return type of the cached function, or pass type=")
+    )
 
 
 def encode_given(key: str, value: object, codec: Codec[Any]) -> Encoded:
@@ -183,9 +225,14 @@ def decode_result(key: str, encoded: Encoded, codec: Codec[Any]) -> Any:
         if isinstance(error, DecodeError) or _is_rejection(error, codec, encoded.data):
             return DECLINED
         raise
+    if "shape" in notes and is_plain(codec):
+        try:
+            return restore(value, notes["shape"])
+        except (ImportError, *JSON.errors):  # This process lacks a library or a time zone.
+            return DECLINED
     if "unset" in notes and not is_plain(codec):
         apply_unset(value, notes)
-    return tuple(value) if "tuple" in notes and isinstance(codec, _UnannotatedCodec) else value
+    return value
 
 
 def _with_notes(data: bytes, notes: dict[str, Any]) -> Encoded:

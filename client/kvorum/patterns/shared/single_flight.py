@@ -8,6 +8,7 @@ A running computation is called a flight. Rules of this file:
 - Cancelling a flight interrupts only its breakable part (`Flight.breakable`). Calls of the store
   are completed. The flight therefore always knows whether it has a lease, and can release it.
 - A caller that cancels a flight waits until the flight has ended.
+- A flight that may hang can dismiss all callers but its starter. New callers then start another.
 - No flight waits for itself. A call that would create such a cycle raises an error.
 - The inputs of a flight include those of the flights that it has waited for.
 """
@@ -65,7 +66,16 @@ class Flight(Generic[T]):
         self._kept = self._is_abandoned = kept
         self._waiting = 0
         self._breakable: asyncio.Task[Any] | None = None
+        self._dismissal: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.task = asyncio.create_task(self._run(work))
+
+    @property
+    def accepts_callers(self) -> bool:
+        return not self.is_given_up and not self._dismissal.done() and self.runs_here
+
+    def dismiss(self) -> None:
+        """End the waiting of all callers but the starter. They get None."""
+        self._dismissal.set_result(None)
 
     @property
     def runs_here(self) -> bool:
@@ -89,14 +99,20 @@ class Flight(Generic[T]):
 
     async def join(self, *, is_starter: bool) -> T | None:
         """Wait for the work. Return its result or raise its error. `Closed` if `close` has
-        cancelled it, and None if it may have failed only because of its starter."""
+        cancelled it. None if it may have failed only because of its starter, or after `dismiss`."""
         around = current_flight.get()
         if around is not None:
             around.awaited.append(self)
         self._waiting += 1
         try:
             # `await self.task` would cancel the task for all callers if one of them is cancelled.
-            await asyncio.wait([self.task])
+            ends: list[asyncio.Future[Any]] = [
+                self.task,
+                *([] if is_starter else [self._dismissal]),
+            ]
+            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+            if not self.task.done():
+                return None
             if self.is_given_up and self.task.cancelled():
                 raise Closed("the cache was closed")
             is_void = self.task.cancelled() or (self._is_abandoned and self.task.exception())
@@ -144,7 +160,7 @@ class Flights(Generic[T]):
 
     def is_under_way(self, key: str) -> bool:
         flight = self._flights.get(key)
-        return flight is not None and not flight.is_given_up and flight.runs_here
+        return flight is not None and flight.accepts_callers
 
     async def share(self, key: str, work: Work[T]) -> T | None:
         """Wait for the flight of this key. If there is none, start one with this work.

@@ -16,7 +16,7 @@ from kvorum.patterns import cache as asynchronous
 from kvorum.patterns.cache import DEFAULT_LEASE_SECONDS, CacheStatistics
 from kvorum.patterns.cache.function_types import CachedFunction, IgnoringFunction
 from kvorum.patterns.cache.functions import FunctionCalls, check_ignore
-from kvorum.patterns.cache.records import check_tags
+from kvorum.patterns.cache.metadata import check_tags
 from kvorum.patterns.cache.writer import Writes
 from kvorum.patterns.near_cache import NearCacheOptions
 from kvorum.patterns.shared import threads
@@ -60,9 +60,10 @@ class Cache(Generic[T]):
 
     `ttl` is the default TTL of the values. No entry can live longer than `max_ttl`, which is one
     day by default, or `ttl` if that is longer. Programs that share a cache can use different
-    values. `lease` is the maximum duration of a computation. After this time, its value is not
-    stored, and another caller can compute it. It can be at most `max_ttl` too. These durations are
-    in seconds, or timedeltas. `type` is the type of the values, as in `KV.put`.
+    values. A computation reserves its key for `lease`, and renews this while it runs. If its
+    process dies, another caller thus takes over after one lease. If it hangs, one takes over after
+    20 leases, and the late value is not stored. `lease` can be at most `max_ttl` too. These
+    durations are in seconds, or timedeltas. `type` is the type of the values, as in `KV.put`.
 
     `consistency` is that of the reads, as in `KV.get`. With "linearizable", hits are slower, and
     the guarantee does not depend on the clocks of the nodes.
@@ -272,7 +273,7 @@ class Cache(Generic[T]):
         """Return the value. If it is missing, call `fn`, and store the result with the tags.
 
         An entry that lacks one of the tags counts as missing. The new entry also gets the tags of
-        the cached values that `fn` uses. If it cannot have all of them, it is not stored.
+        the cached values that `fn` uses, however many, and in whichever namespace they are.
 
         If another caller is already computing the value, this call waits for the result. An error
         of `fn` is raised to all callers in this process that wait for it, and nothing is stored. If
@@ -280,7 +281,8 @@ class Cache(Generic[T]):
         before the computation then get the value. Each caller gets its own object.
 
         `type` is the type of this value, by default that of the cache. A model or a dataclass
-        needs it, because a value of the type JSON is read as a dict.
+        needs it. Without it, a hit has the classes of the result, such as tuples, sets, Decimals
+        and times. A result with other classes is returned but not stored, and a warning is logged.
 
         `stale_while_revalidate` is how long after its `ttl` a value is still returned, while it is
         computed again as the option `refresh` says. An invalidated value is not returned.
@@ -358,15 +360,17 @@ class Cache(Generic[T]):
         The default key consists of the qualified name of the function and its arguments. These can
         be JSON values, bytes, UUIDs, Decimals, times, enums, tuples and sets. A call with another
         object, such as `self`, raises `InvalidArgument`. So does the decoration of a function that
-        uses variables of an enclosing function. `ignore` names the parameters and the variables
-        that the result does not depend on, such as a database session.
+        uses variables of an enclosing function, `flask.g`, `request` or a context variable.
+        `ignore` names the parameters and the variables that the result does not depend on, such as
+        a database session.
 
         `key` is a function of the arguments, which replaces the default key. `tags` is such a
-        function or a list. An entry is a hit only for the function and the code that computed it.
+        function or a list. Each release of the function has its own entry. `forget` deletes all.
 
         Results are stored as the type of the return annotation, such as `list[User]` or `Decimal`.
-        A hit equals the result, and an instance of a subclass comes back as the annotated class. If
-        that is impossible, the result is returned but not stored, and a warning is logged.
+        A hit equals the result, and an instance of a subclass comes back as the annotated class.
+        Without an annotation, a hit has the classes of the result. If that is impossible, the
+        result is returned but not stored, and a warning is logged.
 
         Type checkers know `forget` only for the default key. Pass a key of your own to `delete`.
         """

@@ -1,16 +1,16 @@
 // The tags of the cache entries that a computation uses. Its own entry inherits them.
 import { AsyncLocalStorage } from "node:async_hooks";
-
-/** A tag of any cache, with the state of its record. An absent record has the revision 0n. */
-export type Generation = { cache: string; tag: string; revision: bigint; writtenMs: number };
+import type { Kvorum } from "../client.js";
+import { TAGGED } from "../partitions.js";
+import { type Generation, nameOf } from "./cache-metadata.js";
 
 const current = new AsyncLocalStorage<Inputs>();
 
 export class Inputs {
-  /** The generations, by the keys of their records. */
-  readonly tags = new Map<string, Generation>();
-  /** The clients whose stores have these records. */
-  readonly clients = new Set<object>();
+  /** The generations, by the names of their records. Each of them has a place. */
+  private readonly tags = new Map<string, Generation>();
+  /** The clusters that have these records. */
+  private readonly clusters = new Set<string>();
   /** Whether a tag was invalidated between two uses. */
   isOutdated = false;
   private hasEnded = false;
@@ -21,17 +21,32 @@ export class Inputs {
     return inputs?.hasEnded ? undefined : inputs;
   }
 
-  add(client: object, tags: Iterable<[string, Generation]>): void {
-    for (const [key, generation] of tags) {
-      this.isOutdated ||= (this.tags.get(key) ?? generation).revision !== generation.revision;
-      this.tags.set(key, generation);
-      this.clients.add(client);
-    }
+  /** A tag without a place is in the namespace of the client. */
+  add(kv: Kvorum, generations: Generation[]): void {
+    for (const one of generations) this.note({ ...one, place: one.place ?? [kv.namespace, ""] });
+    if (generations.length) this.clusters.add(kv.space.connection.cluster);
   }
 
   inherit(inner: Inputs): void {
     this.isOutdated ||= inner.isOutdated;
-    for (const client of inner.clients) this.add(client, inner.tags);
+    for (const generation of inner.tags.values()) this.note(generation);
+    for (const cluster of inner.clusters) this.clusters.add(cluster);
+  }
+
+  /** Returns the tags for an entry of this cache, or undefined if one is in another cluster. */
+  tagsFor(kv: Kvorum, cache: string): Generation[] | undefined {
+    if ([...this.clusters].some((one) => one !== kv.space.connection.cluster)) return undefined;
+    const isHere = ({ place, cache: name }: Generation) =>
+      place![0] === kv.namespace &&
+      !place![1] &&
+      (!kv.isPartitioned || TAGGED.exec(name)?.[1] === TAGGED.exec(cache)?.[1]);
+    return [...this.tags.values()].map((one) => (isHere(one) ? { ...one, place: undefined } : one));
+  }
+
+  private note(generation: Generation): void {
+    const name = nameOf(generation);
+    this.isOutdated ||= (this.tags.get(name) ?? generation).revision !== generation.revision;
+    this.tags.set(name, generation);
   }
 
   /** Runs a computation, whose calls of caches add their tags to these inputs. */

@@ -8,9 +8,10 @@
 // has left, and nothing in the error shows this. A waiting caller therefore gets only the second
 // error that it sees, so a failing query runs twice. An error of the store is shared at once.
 import { AsyncResource } from "node:async_hooks";
-import { fromJson, toJson } from "../json.js";
+import { isDeepStrictEqual } from "node:util";
 import { clearTimeout, setImmediate, setTimeout } from "../timers.js";
 import { Inputs } from "./cache-inputs.js";
+import { decodeValue, type Encoded, encodeValue } from "./cache-values.js";
 
 /**
  * Callers that seem to have left get their attempts one after another. An open circuit breaker
@@ -23,8 +24,14 @@ let moments = 0;
 /** Returns a number that orders the events of this process. */
 export const moment = () => ++moments;
 
-/** `data` is the JSON of `value`. No invalidation of it had ended before the moment `validAt`. */
-export type Result<T> = { value: T; data: Buffer; validAt: number };
+/**
+ * No invalidation of the value had ended before the moment `validAt`. `encoded` is absent if a copy
+ * would differ from the value.
+ */
+export type Result<T> = { value: T; encoded?: Encoded; validAt: number };
+
+/** The result for a waiting caller that cannot get a copy, and has to run its own function. */
+export const NO_COPY = Symbol();
 
 type Work<T> = (flight: Flight) => Promise<Result<T>>;
 
@@ -65,7 +72,7 @@ export class Flights {
   private readonly running = new Map<string, Flight>();
 
   /** The caller whose `work` runs gets the value itself, and others get copies. */
-  share<T>(name: string, began: number, work: Work<T>): Promise<T> {
+  share<T>(name: string, began: number, work: Work<T>): Promise<T | typeof NO_COPY> {
     return new Promise((resolve, reject) => {
       // The work may start later, but must see the AsyncLocalStorage of its own request.
       const bound = AsyncResource.bind(work);
@@ -107,7 +114,9 @@ export class Flights {
         try {
           const validAt = moment();
           const value = await flight.inputs.collect(compute);
-          return { value, data: toJson(value), validAt };
+          const encoded = encodeValue(value);
+          const isExact = isDeepStrictEqual(decodeValue(encoded), value);
+          return { value, encoded: isExact ? encoded : undefined, validAt };
         } catch (error) {
           flight.failure = failure;
           throw error;
@@ -116,10 +125,10 @@ export class Flights {
     };
     this.running.set(name, flight);
     try {
-      const { value, data, validAt } = await owner.work(flight);
+      const { value, encoded, validAt } = await owner.work(flight);
       for (const caller of flight.callers) {
         if (caller.isDone || caller.began > validAt) continue;
-        caller.resolve(caller === owner ? value : fromJson(data));
+        caller.resolve(caller === owner ? value : encoded ? decodeValue(encoded) : NO_COPY);
         caller.isDone = true;
       }
     } catch (error) {
