@@ -26,6 +26,8 @@ KEYS = 3
 KILLS = 2
 PROGRESS = 30
 CALLERS = 200
+LEASE_SECONDS = 5
+"""Two thirds of it are longer than an election."""
 RACE_EVERY = 4
 """Every fourth version is certain to be invalidated during a computation. Others may be."""
 
@@ -173,7 +175,7 @@ async def test_the_usual_code_returns_invalidated_values(three_nodes: LocalClust
     await three_nodes.restart(leader)
 
 
-async def test_concurrent_misses_of_several_processes_compute_once_while_the_leader_is_killed(
+async def test_a_computation_of_three_leases_runs_once_while_the_leader_is_killed(
     three_nodes: LocalCluster,
 ) -> None:
     computations = 0
@@ -187,7 +189,7 @@ async def test_concurrent_misses_of_several_processes_compute_once_while_the_lea
         return "home"
 
     async with open_stores(three_nodes.target, STORES + 1) as stores:
-        caches = [Cache(kv, "pages", ttl=300, lease=60) for kv in stores]
+        caches = [Cache(kv, "pages", ttl=300, lease=LEASE_SECONDS) for kv in stores]
         calls = [
             asyncio.create_task(caches[n % len(caches)].get_or_compute("home", compute))
             for n in range(CALLERS)
@@ -195,7 +197,8 @@ async def test_concurrent_misses_of_several_processes_compute_once_while_the_lea
         await begun.wait()
         leader = await three_nodes.leader()
         three_nodes.kill(leader)
+        await asyncio.sleep(3 * LEASE_SECONDS)
         killed.set()
         assert set(await asyncio.gather(*calls)) == {"home"}
-        assert computations == 1
+        assert (computations, await caches[0].get("home")) == (1, "home")
     await three_nodes.restart(leader)
