@@ -314,15 +314,15 @@ const SCENARIOS = {
 
   /** The reads never end, and each request is aborted before it could time out. */
   async aborted_requests() {
-    const lenient = open(kv, { ttlMs: 900_000, onUnavailable: "compute" });
-    const read = kv.space.read;
-    kv.space.read = (_method, _request, _partition, limits) => limits.race(new Promise(() => {}));
+    const lenient = open(otherKv, { ttlMs: 900_000, onUnavailable: "compute" });
+    const read = otherKv.space.read;
+    otherKv.space.read = (_method, _request, _partition, limits) => limits.race(new Promise(() => {}));
     for (let value; !value; ) {
       const signal = AbortSignal.timeout(50);
       const request = lenient.getOrCompute("a", [], () => 1, { signal }).catch(() => 0);
       [value] = await Promise.all([request, sleep(60)]);
     }
-    kv.space.read = read;
+    otherKv.space.read = read;
   },
 
   async other_namespace() {
