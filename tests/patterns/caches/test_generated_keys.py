@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator
 from datetime import date
 from decimal import Decimal
 from itertools import count, permutations
-from pprint import pformat
 from typing import Any
 
 import pytest
@@ -97,16 +96,15 @@ def test_each_call_gets_its_own_result_until_it_is_forgotten(
 ) -> None:
     cache = Cache(store, f"calls{next(NUMBERS)}", ttl=60)
     cached = cache.cached()(show)
-    # The model: for the calls with equal arguments, the result of the last one.
-    entries: dict[str, str] = {}
+    # The model: each call that has its own result is computed once.
+    entries: set[str] = set()
     computations = 0
     for _ in range(2):
         for value, options in [*calls, *calls, *map(mirrored, map(list, calls)), *calls]:
             result = show(value, **options)
             assert cached(value, **options) == result
-            entry = pformat((value, options))  # This sorts the dicts.
-            computations += entries.get(entry) != result
-            entries[entry] = result
+            computations += result not in entries
+            entries.add(result)
         assert cache.statistics.computations == computations
         for value, options in map(mirrored, map(list, calls)):
             cached.forget(value, **options)
