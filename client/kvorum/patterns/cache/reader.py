@@ -105,10 +105,10 @@ class Reader:
         needed: Sequence[Name] = ()
         if entry and plan and plan.call and metadata.call and not _suits(metadata, plan):
             slot = plan.variant(_origin(entry, metadata))
-            needed = (name := records.entry_key(slot),)
-            if name not in found:
+            needed = (variant := records.entry_key(slot),)
+            if variant not in found:
                 return needed
-            entry, metadata = self._with_metadata(found[name])
+            entry, metadata = self._with_metadata(found[variant])
         if entry is None or metadata is _NO_ENTRY or (plan and not _suits(metadata, plan)):
             return Lookup(found, slot, entry, metadata, needed)
         needed = (*needed, *metadata.names)

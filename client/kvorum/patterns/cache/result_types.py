@@ -228,8 +228,8 @@ def decode_result(key: str, encoded: Encoded, codec: Codec[Any]) -> Any:
     if "shape" in notes and is_plain(codec):
         try:
             return restore(value, notes["shape"])
-        except (ImportError, *JSON.errors):  # This process lacks a library or a time zone.
-            return DECLINED
+        except ImportError, LookupError, TypeError, ValueError, ArithmeticError:
+            return DECLINED  # For example, this process lacks a library or a time zone.
     if "unset" in notes and not is_plain(codec):
         apply_unset(value, notes)
     return value
