@@ -78,7 +78,9 @@ def test_the_component_automatic_start_needs_no_script(
 
     # After the loss of all volumes, the nodes wait, even if the overlay is applied again.
     assert auto.get("pods/kvorum-permit")["status"]["phase"] == "Succeeded"
-    auto.kubectl("delete statefulset kvorum --cascade=foreground")
+    auto.kubectl("delete statefulset kvorum")
+    nodes = "--selector app.kubernetes.io/component=node"
+    auto.kubectl(f"delete pods {nodes} --force --grace-period 0")
     auto.kubectl("delete pvc data-kvorum-0 data-kvorum-1 data-kvorum-2")
     before = len(auto.log(0))
     auto.kubectl(f"apply --kustomize {overlay}")

@@ -131,7 +131,7 @@ def _find_open(peers: tuple[str, ...]) -> dict[str, int]:
     found = {
         _normalized(*connection.raddr): connection.fd
         for connection in psutil.Process().net_connections("tcp")
-        if connection.raddr
+        if connection.raddr  # type: ignore[redundant-expr]  # it is empty without a connection
     }
     # gRPC has no address for a connection that has ended before its call was accepted.
     remotes = {peer: _remote_of(peer) for peer in peers if peer.startswith("ipv")}

@@ -5,6 +5,7 @@ The names exist only in a replacement of `getaddrinfo`, so the resolver of gRPC 
 
 import asyncio
 import socket
+import sys
 import threading
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
@@ -19,7 +20,7 @@ import kvorum
 from kvorum._base.network.channels import connect, connect_blocking, is_connected
 from kvorum._base.network.host_names import own_addresses
 from kvorum._base.network.stream_errors import original_error
-from kvorum._tools.console.server import listen
+from kvorum._tools.cli.data.web_console import _listen
 from kvorum._tools.etcd.server.addresses import Address
 from kvorum._tools.local_cluster.processes import free_ports
 from kvorum.errors import InvalidArgument
@@ -161,6 +162,31 @@ async def test_a_blocking_channel_uses_the_given_addresses(port: int) -> None:
             assert await asyncio.to_thread(rpc, b"", timeout=60) == b"127.0.0.2"
 
 
+@pytest.mark.slow
+async def test_a_store_with_a_name_has_blocking_sessions_and_can_fork(
+    port: int, tmp_path: Path
+) -> None:
+    program = f"""
+import os, kvorum
+from kvorum._transport.cluster import blocking_channels as module
+used, connect = [], module.connect_blocking
+module.connect_blocking = lambda *given: used.append(given[1]) or connect(*given)
+with kvorum.open_sync("kvorum://localhost:{port}", timeout=60) as kv:
+    while not used:
+        kv.put("a", 1)
+    assert "127.0.0.1" in used[0]
+    child = os.fork()
+    assert kv.get_value("a") == 1
+    if not child:
+        os._exit(0)
+    assert os.waitpid(child, 0)[1] == 0
+"""
+    config = config_at(tmp_path, port, cluster={"n1": f"localhost:{port}"})
+    async with serving(config):
+        process = await asyncio.create_subprocess_exec(sys.executable, "-c", program)
+        assert await process.wait() == 0
+
+
 async def test_a_node_binds_the_addresses_of_the_system(
     resolver: Resolver, port: int, tmp_path: Path
 ) -> None:
@@ -175,7 +201,7 @@ async def test_a_node_binds_the_addresses_of_the_system(
 def test_localhost_is_only_loopback(resolver: Resolver) -> None:
     resolver.addresses = {"localhost": ["0.0.0.0", "127.0.0.2"], "db": ["192.0.2.1", "127.0.0.2"]}
     assert own_addresses("db") == ("127.0.0.2",)
-    with listen("localhost", 0) as console, Address("localhost", 0).listen() as gateway:
+    with _listen("localhost", 0) as console, Address("localhost", 0).listen() as gateway:
         assert console.getsockname()[0] == gateway.getsockname()[0] == "127.0.0.2"
     resolver.addresses["localhost"] = ["0.0.0.0"]
     with pytest.raises(InvalidArgument, match="cannot listen on localhost"):

@@ -202,8 +202,8 @@ async def is_connected(channel: grpc.aio.Channel) -> bool:
     if (state := channel.get_state()) in undecided:
         with suppress(TimeoutError, grpc.aio.AioRpcError):
             async with asyncio.timeout(MAX_CONNECT_SECONDS):
-                if isinstance(channel, NamedChannel):
-                    channel = await channel.resolved()
+                if isinstance(named := cast("object", channel), NamedChannel):
+                    channel = await named.resolved()
                 while (state := channel.get_state(try_to_connect=True)) in undecided:
                     await channel.wait_for_state_change(state)
     return state is grpc.ChannelConnectivity.READY

@@ -14,10 +14,10 @@ import errno
 import ipaddress
 import socket
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
-from kvorum._base.platform.greenlets import original
 from kvorum._base.platform.os_threads import OSThread
+from kvorum._base.platform.primitives import getaddrinfo
 from kvorum._base.protocol.exposure import is_loopback_host
 
 type Addresses = tuple[str, ...]
@@ -95,7 +95,7 @@ def preferred_address(addresses: Addresses) -> str:
 
 def _look_up(host: str) -> Addresses:
     try:
-        found: list[Any] = original("socket", "getaddrinfo")(host, None, type=socket.SOCK_STREAM)
+        found = getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except UnicodeError:
         raise socket.gaierror(socket.EAI_NONAME, "the name is malformed") from None
     return tuple(dict.fromkeys(address[0] for *_, address in found))

@@ -20,6 +20,7 @@ __all__ = [
     "RLock",
     "SimpleQueue",
     "caller_may_block",
+    "getaddrinfo",
     "new_lock",
     "posix_spawn",
     "running_loop",
@@ -57,6 +58,12 @@ def thread_id() -> int:
     """Like `threading.get_ident`."""
     identity: int = original("_thread", "get_ident")()
     return identity
+
+
+def getaddrinfo(*arguments: Any, **options: Any) -> list[Any]:
+    """Like `socket.getaddrinfo`. The one of gevent may use another resolver than the system."""
+    found: list[Any] = original("socket", "getaddrinfo")(*arguments, **options)
+    return found
 
 
 def posix_spawn(*arguments: Any, **options: Any) -> int:

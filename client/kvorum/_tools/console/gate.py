@@ -24,8 +24,6 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, RedirectResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from kvorum._base.protocol.exposure import is_loopback_host
-
 HEADERS: Final = {
     "Content-Security-Policy": (
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self';"
@@ -137,7 +135,7 @@ class Gate:
 
         An IP address cannot be rebound, so a server on all interfaces accepts any of them.
         """
-        if name == self._host or is_loopback_host(name):
+        if name == self._host or is_loopback(name):
             return True
         with suppress(ValueError):
             ipaddress.ip_address(name)
@@ -155,6 +153,14 @@ class Gate:
         if self._secret.redeem(request.query_params["token"]):
             response.set_cookie(cookie, self._secret.cookie, httponly=True, samesite="strict")
         return response
+
+
+def is_loopback(host: str) -> bool:
+    """Return whether only this machine can reach a server at this name or address."""
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
 
 
 def _is_from_console(request: Request, origin: str) -> bool:

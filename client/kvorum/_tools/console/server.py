@@ -10,7 +10,6 @@ from typing import Final
 import uvicorn
 from starlette.types import Receive, Scope, Send
 
-from kvorum._base.network.host_names import own_addresses, preferred_address
 from kvorum._tools.console.app import create_app
 from kvorum._tools.console.context import Console
 from kvorum._tools.console.gate import Secrets
@@ -46,9 +45,8 @@ class _Server(uvicorn.Server):
 
 def listen(host: str, port: int) -> socket.socket:
     """Return a listening socket. Port 0 selects a free port. Raises `OSError`."""
-    address = preferred_address(own_addresses(host))
-    family = socket.AF_INET6 if ":" in address else socket.AF_INET
-    return socket.create_server((address, port), family=family)
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    return socket.create_server((host, port), family=family)
 
 
 @asynccontextmanager

@@ -117,12 +117,14 @@ def web_console(
 
 
 def _listen(host: str, port: int | None) -> socket.socket:
+    from kvorum._base.network.host_names import own_addresses, preferred_address  # noqa: PLC0415 - imports asyncio
     from kvorum._tools.console import server  # noqa: PLC0415 - needs the extra
 
     if not host:  # the system would listen on all addresses
         raise InvalidArgument("--host is empty: give an address such as 127.0.0.1")
     try:
-        listener = server.listen(host, DEFAULT_PORT if port is None else port)
+        address = preferred_address(own_addresses(host))
+        listener = server.listen(address, DEFAULT_PORT if port is None else port)
     except OSError as error:
         if error.errno != errno.EADDRINUSE:
             raise InvalidArgument(
