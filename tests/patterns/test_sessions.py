@@ -555,7 +555,7 @@ CHANGES: list[Callable[[Any], object]] = [
     lambda data: data.clear(),
     lambda data: data.setdefault("theme", "dark"),
     lambda data: data["cart"].append("pen"),
-    lambda data: data.get("cart").sort(key=str),
+    lambda data: data["cart"].sort(key=str),
     lambda data: data["cart"][0].update(count=2),
     lambda data: [value.clear() for value in data.values()],
     lambda data: [value.clear() for _, value in data.items()],
@@ -577,6 +577,18 @@ async def test_a_change_of_the_data_raises_and_a_copy_accepts_it(sessions: Sessi
     data = dict(created.data)
     data["cart"].append("pen")
     assert (await sessions.update(token, data) or created).data == {"cart": [{"count": 1}, "pen"]}
+
+
+async def test_a_list_from_get_accepts_the_second_item_like_the_first(
+    sessions: SessionStore,
+) -> None:
+    token, session = await sessions.create()
+    for item in "book", "pen":
+        cart = session.data.get("cart", [])
+        cart.append(item)
+        assert item not in session.data.get("cart", [])
+        session = await sessions.update(token, cart=cart) or session
+    assert session.data == {"cart": ["book", "pen"]}
 
 
 async def test_a_cached_function_takes_the_data_like_plain_values(kv: KV) -> None:

@@ -22,7 +22,7 @@ class Session:
 
     data: Mapping[str, Any] = field(repr=False)
     """The data of the program as JSON returns it: a tuple becomes a list, a model a dict. A change
-    of it raises `InvalidArgument`: use `update`."""
+    of it raises `InvalidArgument`: use `update`. `data.get` returns a copy that you may change."""
 
     created_at: datetime
     expires_at: datetime

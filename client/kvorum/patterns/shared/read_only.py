@@ -2,9 +2,11 @@
 
 Both classes are subclasses of the plain types, so that JSON encoders and templates accept them.
 Nested values are wrapped when they are read, so loading a session costs nothing for them. `dict()`,
-copies and pickles have the plain types.
+copies and pickles have the plain types. `get` returns a copy, so that its result can be changed
+whether it is the stored value or the default.
 """
 
+from copy import deepcopy
 from typing import Any, Final, NoReturn
 
 from kvorum.errors import InvalidArgument
@@ -18,7 +20,7 @@ def _refuse(*_arguments: object, **_keywords: object) -> NoReturn:
 
 
 class ReadOnlyDict(dict[str, Any]):
-    """A dict that cannot be changed, and neither can the lists and dicts in it."""
+    """A dict that cannot be changed, and neither can the lists and dicts that `[]` returns."""
 
     __slots__ = ()
     __setitem__ = __delitem__ = __ior__ = clear = pop = popitem = setdefault = update = _refuse
@@ -27,7 +29,7 @@ class ReadOnlyDict(dict[str, Any]):
         return _read_only(super().__getitem__(name))
 
     def get(self, name: str, default: Any = None, /) -> Any:
-        return self[name] if name in self else default
+        return deepcopy(super().__getitem__(name)) if name in self else default
 
     def items(self) -> Any:
         return {name: self[name] for name in self}.items()
