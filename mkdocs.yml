@@ -66,6 +66,7 @@ nav:
           - integrations.md
           - request-session.md
           - flask.md
+          - overlapping-requests.md
       - The store:
           - outages.md
           - client.md

@@ -150,7 +150,7 @@ async def request_session_visit(kv: KV, stack: AsyncExitStack) -> Visit:
     """Each request replaces the token."""
     app, expected = FastAPI(), count(1)
     app.add_middleware(
-        SessionMiddleware, store=SessionStore(kv, ttl=600), request_session=True, user_field=False
+        SessionMiddleware, store=SessionStore(kv, ttl=600), request_session=True, login_fields=[]
     )
     client = await stack.enter_async_context(client_of(app))
 

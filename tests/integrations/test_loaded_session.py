@@ -1,10 +1,9 @@
-"""Concurrent requests of Flask and Django undo no logout, and mix no related fields."""
+"""Concurrent requests of Flask and Django undo no logout, also if they replace the key."""
 
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
-from itertools import permutations
 from typing import Any
 
 import flask
@@ -191,76 +190,6 @@ def test_deleting_a_replaced_key_of_django_leaves_the_current_session() -> None:
     SessionStore(recorded).delete()
     request.session.delete(recorded)
     assert stored(DjangoRequest, request.finish()) == {USER: "ann"}
-
-
-def overlap(begin: Begin, seen: dict[str, Any], *results: dict[str, Any]) -> dict[str, Any]:
-    """Let all requests load `seen`, and then end one after the other with their results."""
-    key = create(begin, seen)
-    for request, result in [(begin(key), result) for result in results]:
-        for name in seen.keys() - result.keys():
-            del request.session[name]
-        request.session.update(result)
-        request.finish()
-    return stored(begin, key)
-
-
-@pytest.mark.parametrize(
-    ("seen", "one", "other"),
-    [
-        ({"team": 1, "role": "guest"}, {"team": 2, "role": "admin"}, {"team": 3, "role": "guest"}),
-        ({USER: "ann"}, {USER: "ann", "verified": True}, {USER: "bob"}),
-        ({USER: "ann"}, {USER: "ann", "team": 1, "is_admin": True}, {USER: "ann", "team": 2}),
-        ({"cart": 1, "_flashes": ["hello"]}, {"cart": 1}, {"cart": 2, "_flashes": ["hello"]}),
-    ],
-)
-def test_the_last_of_two_requests_wins_with_all_its_fields(
-    begin: Begin, seen: Any, one: Any, other: Any
-) -> None:
-    for first, last in permutations([one, other]):
-        assert overlap(begin, seen, first, last) == last
-
-
-@pytest.mark.parametrize("withdrawn", [{}, {"needs_code": None}, {"needs_code": False}])
-def test_a_withdrawn_field_stays_with_its_user(begin: Begin, withdrawn: Any) -> None:
-    seen, verified = {USER: "ann", "needs_code": True}, {USER: "ann", **withdrawn}
-    for results in permutations([verified, {USER: "bob", "needs_code": True}]):
-        assert overlap(begin, seen, *results) == verified
-    for results in permutations([{**verified, "csrf": 1}, {USER: "bob", "needs_code": True}]):
-        assert overlap(begin, {**seen, "csrf": 1}, *results) == {}
-
-
-@pytest.mark.parametrize("team", [1, 3])
-def test_a_withdrawal_is_not_stored_without_its_change(begin: Begin, team: int) -> None:
-    """The user may write only in team 2, and the other request can be a logout."""
-    seen = {"team": 1, "read_only": True, "toast": "hi"}
-    switched = {"team": 2, "read_only": False, "toast": "hi"}
-    for results in permutations([switched, {"team": team, "read_only": True}]):
-        assert overlap(begin, seen, *results) == {}
-
-
-@pytest.mark.parametrize(
-    ("seen", "one", "other", "both"),
-    [
-        ({"a": 1}, {"a": 1, "b": 2}, {"a": 1, "c": 3}, {"a": 1, "b": 2, "c": 3}),
-        ({"a": 1, "b": 2}, {"a": 1, USER: "ann"}, {"b": 2, USER: "ann"}, {USER: "ann"}),
-        ({"a": 1, "b": 2}, {"a": 3, "b": 2}, {"a": 1, "b": 2}, {"a": 3, "b": 2}),
-    ],
-)
-def test_requests_that_add_remove_or_only_read_fields_lose_nothing(
-    begin: Begin, seen: Any, one: Any, other: Any, both: Any
-) -> None:
-    for results in permutations([one, other]):
-        assert overlap(begin, seen, *results) == both
-
-
-def test_of_two_logins_that_use_up_their_states_the_last_is_stored_whole(begin: Begin) -> None:
-    """The callbacks of OAuth in two tabs. Without `code`, the user would need no second factor."""
-    seen = {"state 1": "a", "state 2": "b"}
-    one, other = {"state 2": "b", USER: "ann", "code": 1}, {"state 1": "a", USER: "ann", "code": 2}
-    for first, last in permutations([one, other]):
-        assert overlap(begin, seen, first, last) == {USER: "ann", "code": last["code"]}
-    for results in permutations([one, {"state 1": "a", USER: "ann"}]):
-        assert overlap(begin, seen, *results) == {}
 
 
 def test_a_request_that_only_reads_stores_nothing_if_its_pickle_differs(begin: Begin) -> None:

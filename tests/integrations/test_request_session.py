@@ -29,6 +29,8 @@ async def view(request: Request) -> Response:
         match step:
             case "add":
                 request.session.setdefault("cart", []).append(value)
+            case "user":
+                request.session["user"] = value
             case "clear":
                 request.session.clear()
             case "theme":
@@ -54,7 +56,7 @@ THEIRS = Middleware(sessions.SessionMiddleware, secret_key="test")
 
 
 async def test_only_changed_fields_are_saved(kv: KV, round_trips: RoundTrips) -> None:
-    async with client_of(site(ours(kv, request_session=True, user_field=False))) as client:
+    async with client_of(site(ours(kv, request_session=True, login_fields=[]))) as client:
         assert ((await client.get("/")).cookies, round_trips.count) == ({}, 0)
         for steps, expected in [
             ("add=a&login=ann&add=b", {"cart": ["a", "b"]}),
@@ -64,24 +66,29 @@ async def test_only_changed_fields_are_saved(kv: KV, round_trips: RoundTrips) ->
         ]:
             await client.get(f"/?{steps}")
             round_trips.reset()
-            if steps.startswith("theme"):  # The first use of a replaced token refreshes it.
-                assert ((await client.get("/")).json(), round_trips.count) == (expected, 2)
-                round_trips.reset()
             assert ((await client.get("/")).json(), round_trips.count) == (expected, 1)
         await client.get("/?clear")
         round_trips.reset()
         assert ((await client.get("/")).json(), round_trips.count) == ({}, 0)
 
 
+async def test_the_round_trips_of_changes(kv: KV, round_trips: RoundTrips) -> None:
+    async with client_of(site(ours(kv, request_session=True, user_field="user"))) as client:
+        for steps, count in ("add=a", 1), ("add=b", 2), ("user=ann", 3), ("", 1), ("clear", 2):
+            round_trips.reset()
+            await client.get(f"/?{steps}")
+            assert round_trips.count == count, steps
+
+
 @pytest.mark.parametrize("steps", ["add=a", "add=a&stream"])
 async def test_a_change_that_is_not_saved_is_no_success(kv: KV, steps: str) -> None:
-    async with client_of(site(ours(kv, request_session=True, user_field=False))) as client:
+    async with client_of(site(ours(kv, request_session=True, login_fields=[]))) as client:
         with patch.object(SessionStore, "create", side_effect=Unavailable("no")):
             assert (await client.get(f"/?{steps}")).status_code == 503
 
 
 async def test_the_cookie_follows_the_token_even_if_a_change_is_not_saved(kv: KV) -> None:
-    async with client_of(site(ours(kv, request_session=True, user_field=False))) as client:
+    async with client_of(site(ours(kv, request_session=True, login_fields=[]))) as client:
         with patch.object(SessionStore, "update", side_effect=Unavailable("no")):
             assert (await client.get("/?add=a&login=ann&add=b")).status_code == 503
         assert (await client.get("/")).json() == {"cart": ["a"]}
@@ -98,14 +105,15 @@ async def test_the_store_can_be_a_subclass_or_a_mock(kv: KV) -> None:
     mock.create.return_value = await logins.create("ann")
     mock.rotate.return_value, mock.refresh.return_value = mock.create.return_value
     for store in logins, mock:
-        own = Middleware(SessionMiddleware, store=store, request_session=True, user_field=False)
+        own = Middleware(SessionMiddleware, store=store, request_session=True, login_fields=[])
         async with client_of(site(own)) as client:
             assert (await client.get("/?login=ann")).cookies
-            assert (await client.get("/?add=a")).cookies
+            assert (await client.get("/?add=a")).json()["cart"] == ["a"]
+    mock.update.assert_awaited_once()
 
 
 async def test_the_dict_of_another_middleware_is_not_replaced(kv: KV) -> None:
-    async with client_of(site(THEIRS, ours(kv, request_session=True, user_field=False))) as client:
+    async with client_of(site(THEIRS, ours(kv, request_session=True, login_fields=[]))) as client:
         with pytest.raises(InvalidArgument, match="another middleware"):
             await client.get("/")
 
@@ -124,11 +132,15 @@ async def test_two_middlewares_cannot_write_one_cookie(kv: KV, cookie: str) -> N
 
 def test_the_dict_needs_to_know_its_user_field(kv: KV) -> None:
     create = partial(SessionMiddleware, site(), store=SessionStore(kv, ttl=3600))
-    wrong: list[Any] = [{}, {"user_field": None}, {"login_fields": ["user"]}]
+    wrong: list[Any] = [{}, {"user_field": None}, {"login_fields": ["user"]}, {"user_field": False}]
     for options in wrong:
         with pytest.raises(InvalidArgument, match="user_field=False"):
             create(request_session=True, **options)
-    right: list[Any] = [{"user_field": "user"}, {"user_field": False}, {"login_fields": []}]
+    right: list[Any] = [
+        {"user_field": "user"},
+        {"user_field": False, "login_fields": ["role"]},
+        {"login_fields": []},
+    ]
     for options in right:
         create(request_session=True, **options)
     with pytest.raises(InvalidArgument, match="add request_session=True"):

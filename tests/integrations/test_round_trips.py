@@ -147,7 +147,8 @@ CALLS: dict[str, dict[str, tuple[Callable[[Any], Any], str]]] = {
     "django_user": {
         "read": (lambda browser: browser.get("/whoami"), "get"),
         "write": (lambda browser: browser.get("/visit"), "get txn"),
-        "login": (lambda browser: browser.get("/log_in"), "get txn delete txn"),
+        # The new session and the record of its successor are sent together.
+        "login": (lambda browser: browser.get("/log_in"), "get txn txn txn txn"),
         "logout": (lambda browser: browser.get("/log_out"), "delete"),
     },
     "django_visitor": {
@@ -172,7 +173,7 @@ CALLS: dict[str, dict[str, tuple[Callable[[Any], Any], str]]] = {
     },
     "flask_user": {
         "write": (lambda browser: browser.get("/visit"), "get txn"),
-        "logout": (lambda browser: browser.get("/log_out"), "get delete"),
+        "logout": (lambda browser: browser.get("/log_out"), "get txn"),
     },
     "fixed_window": {
         "hit": (lambda limiter: limiter.hit(RATE, "ann"), "txn"),

@@ -146,10 +146,10 @@ const OVERLAPS = {
   "two removals": [assign({ token: null }), assign({ passport: {} }), { passport: {}, token: null }],
   "additions": [assign({ a: 1 }), assign({ b: 2 }), { ...LOGIN, a: 1, b: 2 }],
   "one field": [assign({ token: "b" }), assign({ token: "c" }), { ...LOGIN, token: "c" }],
-  "another user": [assign({ passport: { user: "bob" } }), assign({ a: 1 }), { ...LOGIN, a: 1 }],
-  "a change of its own": [assign({ a: 1 }), assign({ token: "c" }), { ...LOGIN, token: "c" }],
+  "another user": [assign({ passport: { user: "bob" } }), assign({ a: 1 }), { ...LOGIN, passport: { user: "bob" } }],
+  "a change of its own": [assign({ a: 1 }), assign({ token: "c" }), { ...LOGIN, a: 1, token: "c" }],
   "a change, without its own": [assign({ token: "b" }), () => {}, { ...LOGIN, token: "b" }],
-  "a removal, with two changes": [assign({ passport: {} }), assign({ token: null, a: 1 }), {}],
+  "a removal, with two changes": [assign({ passport: {} }), assign({ token: null, a: 1 }), { ...LOGIN, passport: {} }],
 };
 
 for (const [kind, store] of Object.entries(stores)) {
@@ -165,7 +165,7 @@ for (const [kind, store] of Object.entries(stores)) {
       const { cookie, ...fields } = (await promisify(store.get)(id)) ?? {};
       assert.deepEqual(fields, expected);
       const isListed = kind === "userField" && !!expected.passport?.user;
-      assert.equal(await logins.destroyAll("olga"), isListed ? 1 : 0);
+      assert.equal(await logins.destroyAll(expected.passport?.user ?? "olga"), isListed ? 1 : 0);
     });
   }
 }
@@ -228,6 +228,36 @@ test("destroyAll ends a login from before userField, and one with a slow request
   await visit((data) => assert.equal(data.passport, undefined));
   assert.equal(await promisify(store.get)("earlier"), undefined);
 });
+
+test("a response is final while the store saves its session", async (context) => {
+  const app = express().use(session({ store, secret: "test", resave: false, saveUninitialized: true }));
+  app.get("/", (request, response, next) => {
+    response.json(request.sessionID);
+    assert.ok(response.headersSent);
+    response.status(500);
+    next(); // Express would answer 404 if the response did not count as sent.
+  });
+  const server = app.listen(0, "127.0.0.1");
+  await once(server, "listening");
+  context.after(() => server.close());
+  const url = `http://127.0.0.1:${server.address().port}`;
+  const first = await fetch(url, { headers: { connection: "close" } });
+  const id = await first.json();
+  const cookie = first.headers.get("set-cookie").split(";")[0];
+  const second = await fetch(url, { headers: { cookie, connection: "close" } });
+  assert.deepEqual([second.status, await second.json()], [200, id]);
+});
+
+for (const resave of [true, false]) {
+  test(`resave ${resave}: a request loads and saves with one call each`, async (context) => {
+    const visit = await browserOf(context, { resave, rolling: true, cookie: { maxAge: HOUR } });
+    await visit(assign(LOGIN));
+    const spies = ["get", "txn"].map((method) => context.mock.method(kv, method).mock);
+    await visit();
+    await visit(assign({ a: 1 }));
+    assert.deepEqual(spies.map((spy) => spy.callCount()), [2, 2]);
+  });
+}
 
 const VIEWS = {
   "reads": () => {},

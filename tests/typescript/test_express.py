@@ -7,6 +7,7 @@ import re
 import shutil
 import subprocess
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -18,6 +19,7 @@ from tests.support.sources import ROOT
 from tests.support.typescript import both
 from tests.support.typescript_calls import COUNTING
 from tests.support.typescript_manual import REFERENCE, SHOP
+from tests.support.web.overlapping import Answer, Steps, check_model
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -40,6 +42,62 @@ async def test_the_contract_of_express_session(node: SecuredNode, site: Path) ->
         KVORUM_TLS_CA=str(node.certificates.tls().ca),
         KVORUM_TOKEN=node.tokens["administrator"],
     )
+
+
+class ExpressSite:
+    renews_by_copy = True
+
+    def __init__(self, process: Any) -> None:
+        self._process = process
+
+    async def begin(self, cookie: str, steps: Steps) -> Any:
+        number, seen = await self._ask(cookie=cookie, steps=steps)
+
+        async def finish() -> Answer:
+            return Answer(*await self._ask(finish=number))
+
+        return seen, finish
+
+    async def _ask(self, **question: object) -> Any:
+        self._process.stdin.write(json.dumps(question).encode() + b"\n")
+        return json.loads(await self._process.stdout.readline())
+
+
+@pytest.mark.parametrize("user", [None, "ann"])
+async def test_overlapping_requests(node: SecuredNode, site: Path, user: str | None) -> None:
+    shutil.copy(ROOT / "tests/typescript/express-overlaps.js", site)
+    variables = os.environ | {
+        "KVORUM_TARGET": f"localhost:{node.address.rpartition(':')[2]}",
+        "KVORUM_TLS_CA": str(node.certificates.tls().ca),
+        "KVORUM_TOKEN": node.tokens["administrator"],
+    }
+    process = await asyncio.create_subprocess_exec(
+        *("node", "express-overlaps.js"),
+        cwd=site,
+        env=variables,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+    )
+    try:
+        await check_model(ExpressSite(process), user)
+    finally:
+        process.kill()
+        await process.wait()
+
+
+async def test_the_shared_vectors(site: Path) -> None:
+    shutil.copy(ROOT / "tests/integrations/session_merges.json", site)
+    (site / "vectors.js").write_text("""
+        import assert from "node:assert/strict";
+        import vectors from "./session_merges.json" with { type: "json" };
+        const module = new URL("session-merge.js", import.meta.resolve("kvorum"));
+        const { LoginFields } = await import(module);
+        for (const { name, login_fields, user_field, seen, own, stored, result } of vectors) {
+          const logins = new LoginFields(login_fields, user_field);
+          assert.deepEqual(logins.merge(seen, own, stored ?? undefined) ?? null, result, name);
+        }
+    """)
+    await run(site, "node vectors.js")
 
 
 async def test_a_touch_is_one_rpc_with_partitions(example: Path, node: SecuredNode) -> None:

@@ -245,6 +245,27 @@ class CacheStore:
             )
         return self._put_if(key, value, ttl, exists=False, if_ignored=if_ignored)
 
+    def add_each(self, values: Mapping[str, tuple[bytes, float | None]]) -> dict[str, bool]:
+        """Like `add` for several keys, each with its value and its `ttl`, in one round trip."""
+        encoded = {self._key(key): value for key, value in values.items()}
+
+        async def write(kv: KV, key: bytes) -> bool:
+            value, ttl = encoded[key]
+            with suppress(Conflict):
+                await kv.put(
+                    key,
+                    value,
+                    ttl=_lifetime(ttl),
+                    exists=False,
+                    type="bytes",
+                    timeout=self._timeout,
+                )
+                return True
+            return False
+
+        with self._forgetting(values):
+            return self._each(write, values)
+
     def replace(self, key: str, value: bytes, ttl: float | None) -> bool:
         """Store the value if the key exists, and return whether that was so."""
         if _has_expired(ttl):
@@ -257,21 +278,22 @@ class CacheStore:
         value: bytes,
         ttl: float | None,
         revision: int,
-        merge: Callable[[bytes], bytes],
+        merge: Callable[[bytes], bytes | None],
     ) -> int | None:
         """Store the value if the key has this revision, and return the new revision.
 
         If the key has changed, store `merge(current value)` instead, and return the given revision.
-        If it does not exist, return None.
+        If it does not exist, or if `merge` returns None, store nothing and return None.
         """
         if _has_expired(ttl):
             return revision if any(self.delete([key]).values()) else None
         name, lifetime = self._key(key), _lifetime(ttl)
 
         def write_merged(transaction: SyncTransaction) -> int | None:
-            if (entry := transaction.get(name, type="bytes")) is None:
+            entry = transaction.get(name, type="bytes")
+            if entry is None or (merged := merge(entry.value)) is None:
                 return None
-            transaction.put(name, merge(entry.value), ttl=lifetime, type="bytes")
+            transaction.put(name, merged, ttl=lifetime, type="bytes")
             return revision
 
         def write(kv: SyncKV) -> int | None:
@@ -287,6 +309,29 @@ class CacheStore:
             return kv.transaction(timeout=self._timeout).run(write_merged)
 
         return self._run_for(key, write, None)
+
+    def take(
+        self, key: str, value: bytes, revision: int, wanted: Callable[[bytes], bool]
+    ) -> bytes | None:
+        """Delete a key that had this value at this revision. Return its last value, or None.
+
+        If the key has changed, it is deleted only if its current value is `wanted`.
+        """
+        name = self._key(key)
+
+        def delete_changed(transaction: SyncTransaction) -> bytes | None:
+            if (entry := transaction.get(name, type="bytes")) is None:
+                return None
+            if wanted(entry.value):
+                transaction.delete(name)
+            return entry.value
+
+        def delete(kv: SyncKV) -> bytes | None:
+            with suppress(Conflict):
+                return value if kv.delete(name, revision=revision, timeout=self._timeout) else None
+            return kv.transaction(timeout=self._timeout).run(delete_changed)
+
+        return self._run_for(key, delete, None)
 
     def _put_if(
         self, key: str, value: bytes, ttl: float | None, *, exists: bool, if_ignored: bool

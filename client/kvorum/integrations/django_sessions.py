@@ -8,35 +8,47 @@ same keys and values, so an application can switch between them without losing s
 
 Django's engine reads a session before it saves it, and a logout between these two calls is undone.
 This engine saves a session with one write, which the store refuses if the session has ended.
-loaded_session.py decides what is stored if another request has changed the session.
+session_merge.py decides what is stored if another request has changed the session.
 
-For a minute after `cycle_key` has replaced the key of a user's session, the cache names the new
-keys. They tell a concurrent `cycle_key` from a logout, and a logout with the old key ends them.
+Django deletes a cookie whose key names no session. That would undo a login which has just replaced
+the key, so this engine first asks successors.py, whose records have these keys in the cache:
 
-    django.contrib.sessions.successor.N.KEY     a key that has replaced KEY; N counts from 0
+    django.contrib.sessions.successor.N.KEY     what has replaced KEY; N counts from 0
 """
 
-from collections.abc import Iterator
 from contextlib import nullcontext
-from itertools import count, takewhile
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from kvorum.errors import KvorumError
 from kvorum.integrations import missing
+from kvorum.integrations.cache_store import dump
 from kvorum.integrations.django import KvorumCache
 from kvorum.integrations.django.cache import in_thread
 from kvorum.integrations.loaded_session import LoadedSession
 from kvorum.integrations.outage import Outage
-from kvorum.patterns.sessions import RETIRED_SECONDS
+from kvorum.integrations.session_merge import Data, LoginFields
+from kvorum.integrations.successors import LOGIN, Successors
 
 try:
+    from django.conf import settings
     from django.contrib.sessions.backends import cache
-    from django.contrib.sessions.backends.base import VALID_KEY_CHARS, UpdateError
+    from django.contrib.sessions.backends.base import VALID_KEY_CHARS, CreateError, UpdateError
     from django.utils.crypto import get_random_string
 except ImportError as error:
     raise missing("django", error) from error
 
 _OUTAGE: Final = Outage("sessions")
+
+
+class _Move(NamedTuple):
+    """What `cycle_key` has found under the old key."""
+
+    old: str
+    loaded: LoadedSession
+    taken: Data | None
+    """The last fields. None if the session had ended."""
+    earlier: list[str]
+    """The records of the requests that have replaced or ended the key before."""
 
 
 class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no types
@@ -58,20 +70,28 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
         self._is_login = False
         self._loaded: LoadedSession | None = None
         self._ended_key: str | None = None
-        """The key of the cookie if it named no session when it was loaded."""
+        """The key of the cookie, if it named no session or if this request has ended it."""
+        self._is_replaced = False
+        """Another request has replaced the key of the cookie, so the browser gets a newer one."""
+        self._move: _Move | None = None
         # The settings for tests often have another backend.
-        self._ignores_errors = isinstance(self._cache, KvorumCache) and self._cache.ignores_errors
+        self._is_ours = isinstance(self._cache, KvorumCache)
+        self._ignores_errors = self._is_ours and self._cache.ignores_errors
         if self._ignores_errors:
             self._cache = self._cache.strict
 
     @property
     def modified(self) -> bool:
         # The middleware would set the cookie again, without knowing the expiry of the session.
-        return self._modified and not self._is_unread()
+        return self._modified and not (self._is_unread() or self._must_leave_cookie())
 
     @modified.setter
     def modified(self, modified: bool) -> None:
         self._modified = modified
+
+    def is_empty(self) -> bool:
+        # The middleware would delete the cookie.
+        return super().is_empty() and not self._is_replaced
 
     def load(self) -> Any:
         if not self._ignores_errors:
@@ -85,10 +105,14 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
         data = self._get_session(no_load=must_create)
         if self._is_unread():
             return  # The store may be available again, and has the real data.
+        if not must_create and self._must_leave_cookie() and settings.SESSION_SAVE_EVERY_REQUEST:
+            raise UpdateError  # With this setting, the middleware would otherwise set the cookie.
         may_drop = self._ignores_errors and not (must_create or self._is_login)
         with _OUTAGE if may_drop else nullcontext():
-            if must_create or self._session_key is None or not isinstance(self._cache, KvorumCache):
+            if self._session_key is None or not self._is_ours:
                 super().save(must_create)
+            elif must_create:
+                self._save_new(data)
             elif not self._save_existing(data):
                 raise UpdateError
         # The middleware needs a key for the cookie, also if a new session was not stored.
@@ -104,22 +128,25 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
             raise
 
     def cycle_key(self) -> None:
-        from django.contrib.auth import SESSION_KEY  # noqa: PLC0415 - imports most of Django
-
-        if SESSION_KEY in self and (old := self._session_key) is not None:
-            self.create()
-            if not self._retire(old):
-                self.delete()  # The new key must not undo a logout. Saving raises `UpdateError`.
-        else:
+        data, loaded = self._get_session(), self._loaded
+        if loaded is None or (old := self._session_key) is None or not self._has_key_of(loaded):
             super().cycle_key()
+        else:
+            self._replace_key(old, loaded, data)
         self._is_login = True  # Django adds the user afterwards, and the middleware saves it.
 
     def delete(self, session_key: str | None = None) -> None:
-        if session_key is None and self.accessed:  # a logout, such as `flush`
-            self._end(self._session_key or self._ended_key)
-        else:
+        if session_key is not None or not (self.accessed and self._is_ours):
             # A program that ends the other sessions of a user may name a replaced key.
             super().delete(session_key)
+        elif (key := self._session_key or self._ended_key) is not None:  # a logout, as in `flush`
+            if self._loaded is not None and self._session_key and self._has_key_of(self._loaded):
+                has_ended = self._loaded.end(self._successors, key)
+            else:
+                is_deleted = self._cache.delete(self.cache_key_prefix + key)
+                has_ended = is_deleted or self._successors.end(key)
+            self._is_replaced = not has_ended
+            self._ended_key, self._loaded, self._move = key, None, None
 
     adelete = in_thread("delete")
     acycle_key = in_thread("cycle_key")
@@ -132,32 +159,87 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
         key: str = get_random_string(32, VALID_KEY_CHARS)
         return key
 
-    def _end(self, key: str | None) -> None:
-        """Delete the key, or those that have replaced it."""
-        if key is not None and not self._cache.delete(self.cache_key_prefix + key):
-            for successor in self._successors(key):
-                self._end(successor)
+    @property
+    def _logins(self) -> LoginFields:
+        logins: LoginFields = self._cache._logins  # noqa: SLF001 - only for this engine
+        return logins
 
-    def _retire(self, old: str) -> bool:
-        """Delete the key that the current one replaces. Return False if the session had ended."""
-        for name in _names_of_successors(old):
-            if self._cache.add(name, self._session_key, RETIRED_SECONDS):
-                break
-        others = (key for key in self._successors(old) if key != self._session_key)
-        return self._cache.delete(self.cache_key_prefix + old) or any(map(self.exists, others))
+    @property
+    def _successors(self) -> Successors:
+        make_key = self._cache.make_and_validate_key
+        return Successors(
+            self._cache._store,  # noqa: SLF001 - only for this engine
+            lambda number, key: make_key(f"django.contrib.sessions.successor.{number}.{key}"),
+            lambda key: make_key(self.cache_key_prefix + key),
+        )
 
-    def _successors(self, key: str) -> Iterator[str]:
-        return takewhile(bool, map(self._cache.get, _names_of_successors(key)))
+    def _must_leave_cookie(self) -> bool:
+        """A field after `cycle_key` counts as a login, whatever its name is."""
+        if not self._is_replaced:
+            return False
+        data = self._get_session()
+        return not (self._logins.has_user(data) or (self._is_login and data))
 
-    def _save_existing(self, data: Any) -> bool:
-        """Return False if the session has ended."""
-        key, ttl = self.cache_key, self.get_expiry_age()
-        if self._loaded is not None and self._loaded.key == self._cache.make_key(key):
-            return self._loaded.save(data, ttl)
-        return bool(self._cache.replace(key, data, ttl))
+    def _has_key_of(self, loaded: LoadedSession) -> bool:
+        return bool(loaded.key == self._cache.make_key(self.cache_key))
+
+    def _replace_key(self, old: str, loaded: LoadedSession, data: Data) -> None:
+        """Replace the key. The next save merges the changes that other requests made before."""
+        seen, new, earlier = loaded.seen, "", None
+        had_user = self._logins.has_user(seen)
+        while earlier is None:
+            new = self._get_new_session_key()
+            record = new if had_user else LOGIN
+            earlier = self._successors.create(old, record, new, dump(data), self.get_expiry_age())
+        taken = loaded.take()
+        self._session_key, self.modified = new, True
+        if taken is None and had_user:
+            if self._successors.keep_the_user(earlier):  # Another `cycle_key` has come first.
+                taken = seen
+            else:
+                super().delete(new)  # The new key must not undo a logout.
+        self._move = _Move(old, loaded, taken, earlier)
+
+    def _save_moved(self, move: _Move, data: Data) -> bool:
+        seen, taken = move.loaded.seen, move.taken
+        if self._logins.has_user(seen):
+            if self._logins.logs_in(seen, data):
+                self._successors.note_login(move.old, len(move.earlier))
+        elif taken is None and LOGIN in move.earlier and data.keys() - seen.keys():
+            taken = seen  # This is a double click on a login, whatever the name of its field is.
+        fields = move.loaded.for_new_key(data, taken)
+        return fields is not None and self._cache.replace(
+            self.cache_key, fields, self.get_expiry_age()
+        )
+
+    def _save_new(self, data: Data) -> None:
+        old, new = self._ended_key, self._session_key
+        if old is None or new is None or not self._logins.has_user(data):
+            super().save(must_create=True)
+        elif self._successors.create(old, LOGIN, new, dump(data), self.get_expiry_age()) is None:
+            raise CreateError
+
+    def _save_existing(self, data: Data) -> bool:
+        """Return False if the session has ended, or if another request has changed its login."""
+        key, ttl, loaded = self.cache_key, self.get_expiry_age(), self._loaded
+        if loaded is not None and self._has_key_of(loaded):
+            is_saved = loaded.save(data, ttl)
+        elif self._move is not None:
+            is_saved = self._save_moved(self._move, data)
+        else:
+            is_saved = self._cache.replace(key, data, ttl)
+        if is_saved or loaded is None:
+            return bool(is_saved)
+        if self._logins.logs_in(loaded.seen, data):
+            self._loaded = self._move = None
+            self.create()  # A key that has ended is never used again.
+            return True
+        if self._logins.logs_out(loaded.seen, data) and self._session_key is not None:
+            self._successors.end(self._session_key)
+        return False
 
     def _read(self) -> Any:
-        if isinstance(self._cache, KvorumCache):
+        if self._is_ours:
             data, self._loaded = self._cache._load_session(self.cache_key)  # noqa: SLF001 - only for this engine
         else:
             try:
@@ -167,13 +249,11 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
             except Exception:  # noqa: BLE001 - like Django: a backend can raise any error for a key
                 data = None
         if data is None:
+            if self._is_ours and self._session_key is not None:
+                self._is_replaced = self._successors.is_replaced(self._session_key)
             self._ended_key, self._session_key = self._session_key, None
             return {}
         return data
 
     def _is_unread(self) -> bool:
         return self._unread_key is not None and self._unread_key == self._session_key
-
-
-def _names_of_successors(key: str) -> Iterator[str]:
-    return (f"django.contrib.sessions.successor.{number}.{key}" for number in count())

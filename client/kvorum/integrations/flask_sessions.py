@@ -3,19 +3,26 @@
 Flask-Session gets the session of the cookie when a request begins, and sets it when the request
 ends. `regenerate` deletes it in between, and the request then sets it with another key.
 
-    replaced:KEY    the session KEY as `regenerate` has found it; expires after a minute
+    replaced:KEY        the session KEY as `regenerate` has found it; expires after a minute
+    successor:N:KEY     the records of successors.py
 
-Without this record, a second `regenerate` could not tell a double click from a logout.
+Without the first record, a second `regenerate` could not tell a double click from a logout.
+
+Flask-Session sets or deletes the cookie whatever the cache answers. If the response must leave the
+cookie alone, a receiver of Flask's signal `request_finished` removes that header.
 """
 
 import re
+import secrets
 import sys
 from collections.abc import Mapping
-from dataclasses import dataclass
 from math import ceil
 from typing import Any, Final
 
+from kvorum.integrations.cache_store import CacheStore
 from kvorum.integrations.loaded_session import LoadedSession
+from kvorum.integrations.session_merge import Data, LoginFields
+from kvorum.integrations.successors import LOGIN, Successors
 from kvorum.patterns.sessions import RETIRED_SECONDS
 
 _DEFAULT_PREFIX: Final = "session:"
@@ -57,52 +64,145 @@ def session_keys(config: Mapping[str, Any]) -> re.Pattern[bytes]:
     return re.compile(rf"(?:^|:)(?:{'|'.join(forms)})\Z".encode())
 
 
-@dataclass
 class CookieSession:
-    """The session that the current request has loaded for its cookie."""
+    """The session that the cookie of the request names. `loaded` is None if it had ended."""
 
-    loaded: LoadedSession
-    is_deleted: bool = False
-    """This request has deleted the key."""
-    is_replaced: bool = False
-    last_stored: bytes | None = None
-    """The session as `regenerate` has found it. None if it had ended."""
+    def __init__(
+        self,
+        store: CacheStore,
+        key: str,
+        loaded: LoadedSession | None,
+        logins: LoginFields,
+        serializer: Any,
+    ) -> None:
+        self.store: Final = store
+        self.leaves_cookie = False
+        self.key: Final = key
+        self._loaded, self._logins, self._serializer = loaded, logins, serializer
+        self._successors = Successors(store, lambda number, old: f"successor:{number}:{old}")
+        self._is_deleted = False
+        """This request has deleted the key."""
+        self._taken: Data | None = None
+        """The last fields of the session. None if it had ended before."""
+        self._is_second = False
+        """The `regenerate` of another request has deleted the key first."""
 
-    def before_delete(self) -> None:
-        """Note what the next key may inherit, unless the session is empty, as in a logout."""
-        self.is_deleted = True
-        if not _flask().session:
-            return
-        store, record = self.loaded.store, f"replaced:{self.loaded.key}"
-        self.is_replaced = True
-        if self.last_stored is not None:  # This request has already deleted the key.
-            return
-        self.last_stored = store.get_one(self.loaded.key, is_session=True)
-        if self.last_stored is None:
-            self.last_stored = store.get_one(record, is_session=True)
+    def has_key(self, key: str) -> bool:
+        """Whether this is the key of the cookie, or the one that the request will save."""
+        return key in (self.key, _key_of(_flask().session.sid))
+
+    def save(self, key: str, fields: Data, ttl: float | None) -> bool:
+        """Store the session at the end of the request. Return False if nothing was stored."""
+        loaded = self._loaded
+        if loaded is None:
+            is_new = self._is_deleted or self._logins.has_user(fields)
+            may_save = is_new or not self._successors.is_replaced(self.key)
+            is_saved = may_save and self._put(key, fields, ttl)
+        elif key != self.key and self._is_deleted:
+            is_saved = self._save_successor(loaded, key, fields, ttl)
+        elif key != self.key or (
+            self._is_deleted and not self._logins.keeps_a_field(loaded.seen, fields)
+        ):  # The application has chosen another ID, or begins anew after deleting its session.
+            is_saved = self._put(key, fields, ttl)
         else:
-            store.set({record: self.last_stored}, RETIRED_SECONDS)
+            is_saved = loaded.save(fields, ttl) or self._save_late(loaded, fields, ttl)
+        if not is_saved:
+            self._leave_cookie()
+        return is_saved
 
-    def before_delete_many(self) -> None:
-        """This is no `regenerate`, so only this request may continue the session with a new key."""
-        self.is_deleted = True
-        if self.last_stored is None:
-            self.last_stored = self.loaded.store.get_one(self.loaded.key, is_session=True)
+    def delete(self, key: str) -> bool:
+        """Delete the session for `regenerate`, or for a logout if the session is empty."""
+        loaded, is_logout = self._loaded, not _flask().session
+        if loaded is None or key != self.key:
+            self._is_deleted = True
+            if loaded is None and is_logout and not self._successors.end(self.key):
+                self._leave_cookie()
+            return any(self.store.delete([key]).values())
+        if is_logout:
+            self._is_deleted = True
+            has_ended = loaded.end(self._successors, key)
+            if not has_ended:
+                self._leave_cookie()
+            return has_ended
+        existed = self.take()
+        record = f"replaced:{key}"
+        if self._taken is not None:
+            self.store.set({record: self._serializer.dumps(self._taken)}, RETIRED_SECONDS)
+        elif (value := self.store.get_one(record, is_session=True)) is not None:
+            self._taken, self._is_second = self._serializer.loads(value), True
+        return existed
 
-    def is_successor(self, key: str) -> bool:
-        """Whether `regenerate` has given this key to the session."""
-        return self.is_replaced and key.endswith(_flask().session.sid)
+    def take(self) -> bool:
+        """Delete the key of the cookie, so that only this request can continue its session."""
+        taken = None if self._loaded is None else self._loaded.take()
+        self._is_deleted = True
+        if taken is not None:
+            self._taken = taken
+        return taken is not None
+
+    def _save_successor(
+        self, loaded: LoadedSession, key: str, fields: Data, ttl: float | None
+    ) -> bool:
+        moved = loaded.for_new_key(fields, self._taken)
+        if moved is None or not self._put(key, moved, ttl):
+            return False
+        seen, logins = loaded.seen, self._logins
+        if logins.has_user(moved):
+            is_login = logins.logs_in(seen, fields)
+            earlier = self._successors.add(self.key, LOGIN if logins.logs_in(seen, moved) else key)
+            is_valid = is_login or not earlier or self._successors.keep_the_user(earlier)
+        else:
+            is_valid = not (self._is_second and self._successors.is_replaced(self.key))
+        if not is_valid:
+            self.store.delete([key])
+        return is_valid
+
+    def _save_late(self, loaded: LoadedSession, fields: Data, ttl: float | None) -> bool:
+        """Apply a login or a logout whose key has ended. A login gets a new ID."""
+        if not self._logins.logs_in(loaded.seen, fields):
+            if self._logins.logs_out(loaded.seen, fields):
+                self._successors.end(self.key)
+            return False
+        flask = _flask()
+        length = flask.current_app.config.get("SESSION_ID_LENGTH", _DEFAULT_ID_BYTES)
+        flask.session.sid = secrets.token_urlsafe(length)
+        return self._put(_key_of(flask.session.sid), fields, ttl)
+
+    def _put(self, key: str, fields: Data, ttl: float | None) -> bool:
+        # The serializers of cachelib log an error and return None.
+        encoded = self._serializer.dumps(fields)
+        return encoded is not None and bool(self.store.set({key: encoded}, ttl))
+
+    def _leave_cookie(self) -> None:
+        self.leaves_cookie = True
+        _flask().request_finished.connect(_remove_cookie_header)
 
 
-def remember(loaded: LoadedSession) -> None:
-    """Note a session that was read, if it is that of the request's cookie."""
-    if (flask := _flask()) and flask.has_request_context() and of_request() is None:
-        app = flask.current_app
-        cookie = flask.request.cookies.get(app.config["SESSION_COOKIE_NAME"], "")
-        # A signature follows the ID after a dot.
-        key = getattr(app.session_interface, "key_prefix", "") + cookie.partition(".")[0]
-        if loaded.key == key:
-            flask.request.kvorum_session = CookieSession(loaded)
+def _remove_cookie_header(app: Any, response: Any, **_others: object) -> None:
+    if (session := of_request()) and session.leaves_cookie:
+        start = app.session_interface.get_cookie_name(app) + "="
+        cookies = response.headers.getlist("Set-Cookie")
+        response.headers.setlist(
+            "Set-Cookie", [one for one in cookies if not one.startswith(start)]
+        )
+
+
+def _key_of(session_id: str) -> str:
+    prefix: str = getattr(_flask().current_app.session_interface, "key_prefix", "")
+    return prefix + session_id
+
+
+def is_first_read_of_cookie(key: str) -> bool:
+    """Whether Flask-Session is loading the session of the request's cookie."""
+    if not (flask := _flask()) or not flask.has_request_context() or of_request() is not None:
+        return False
+    cookie: str = flask.request.cookies.get(flask.current_app.config["SESSION_COOKIE_NAME"], "")
+    return key == _key_of(cookie.partition(".")[0])  # A signature follows the ID after a dot.
+
+
+def remember(session: CookieSession) -> None:
+    """Note the session of the request's cookie."""
+    _flask().request.kvorum_session = session
 
 
 def of_request() -> CookieSession | None:

@@ -2,18 +2,43 @@
 //
 // express-session saves whole sessions. To keep a slow request from undoing a logout, the store
 // remembers what each request has loaded, and saves only if the record is still the same. Otherwise
-// it merges the changes (session-merge.ts).
+// it merges the changes (session-merge.ts). It saves before the headers are sent, so that a request
+// which may not store its session sets no cookie either (held-response.ts).
+// session-successors.ts does the same for requests whose ID another one has replaced.
 //
 // With `userField`, a login also has the records of a SessionStore, without data or a token. The
 // metadata of its own record then names the user, and the login ends when those are deleted.
-import { checkClient, type OptionsOf, options, positive, text, wrongType } from "./arguments.js";
+import type { ServerResponse } from "node:http";
+import { isDeepStrictEqual } from "node:util";
+import { checkClient, expecting, type OptionsOf, options } from "./arguments.js";
+import { positive, text, wrongType } from "./arguments.js";
 import type { Kvorum } from "./client.js";
 import { below, checkName, sha256, toJson, utf8 } from "./encoding.js";
 import { hasReason } from "./errors.js";
+import { holdResponse } from "./held-response.js";
 import { entriesOf } from "./patterns/sessions.js";
 import { inTurn } from "./patterns/turns.js";
-import { type Cookie, fieldAt, merge, type Session } from "./session-merge.js";
+import { type Fields, LoginFields, valueAt } from "./session-merge.js";
+import { Successors } from "./session-successors.js";
 
+type Cookie = { originalMaxAge?: number | false | null; expires?: Date | string | false | null };
+type Session = { cookie: Cookie; passport?: { user?: unknown }; [field: string]: unknown };
+type Request = {
+  session?: Session;
+  sessionID?: string;
+  sessionStore?: object;
+  res?: ServerResponse;
+};
+/** A request with a cookie. */
+type Visit = {
+  id: string;
+  /** The session of the cookie, and what it was at first. Undefined if it had ended. */
+  session?: Session;
+  seen?: Seen;
+  /** What `destroy` or `regenerate` has found. "missing" includes a logout in another request. */
+  destroyed?: "ended" | "missing" | "spared";
+};
+type Generate = (request: Request) => void;
 type Callback = (error: unknown, session?: Session) => void;
 /** A session as a request has seen it. `user` is empty if it has no records in the SessionStore. */
 type Seen = { id: string; value: Buffer; revision: bigint; user: string };
@@ -25,6 +50,11 @@ const STORE = options({
   ttlMs: positive,
   /** The field with the user's ID, such as "passport.user". It lets `destroyAll` end the logins. */
   userField: text,
+  /** The fields that give rights. They replace the default: "passport.user" and usual names. */
+  loginFields: expecting<readonly string[]>(
+    "an array with the names of fields",
+    (names) => Array.isArray(names) && names.every((name) => typeof name === "string"),
+  ),
   /** The name of the SessionStore that lists and ends the logins. The default is "session". */
   sessionStore: checkName,
 });
@@ -43,11 +73,24 @@ export function expressStore<Store extends object>(
     throw wrongType("express-session first, as in expressStore(session, kv)", library);
   const Base = library.Store as new () => Store;
   const sessions = new Sessions(checkClient(kv), STORE(given));
-  return Object.assign(new Base(), {
-    createSession(request: unknown, stored: Session): Session {
+  let generate: Generate | undefined;
+  const generateAndFollow = (request: Request) => {
+    const visit = sessions.follow(request, generateAndFollow);
+    generate!(request);
+    if (visit) sessions.replacing.set(request.session!, visit);
+  };
+  // express-session gives each store this function, which begins a session with a new ID.
+  const store = Object.defineProperty(new Base(), "generate", {
+    get: () => generate && generateAndFollow,
+    set: (given: Generate) => (generate = given),
+    configurable: true,
+  });
+  return Object.assign(store, {
+    createSession(request: Request, stored: Session): Session {
       const seen = sessions.seen.get(stored);
       const session = Base.prototype.createSession.call(this, request, stored);
       if (seen) sessions.seen.set(session, seen);
+      sessions.follow(request, generateAndFollow);
       return session;
     },
     get: (id: string, done: Callback) => answer(sessions.get(id), done),
@@ -61,8 +104,15 @@ export function expressStore<Store extends object>(
 class Sessions {
   readonly seen = new WeakMap<Session, Seen>();
   /** The last save of a request, until it ends. Many programs do not wait for `session.save`. */
-  private readonly saving = new WeakMap<Session, Promise<void>>();
-  private readonly options: Required<ExpressStoreOptions>;
+  private readonly saving = new WeakMap<Session, Promise<boolean>>();
+  /** The save of a held response. express-session gets its result, and does not save again. */
+  private readonly lastSave = new WeakMap<Session, Promise<boolean>>();
+  private readonly visits = new WeakMap<Request, Visit | undefined>();
+  /** New sessions that replace a cookie, until they are saved with a user. */
+  readonly replacing = new WeakMap<Session, Visit>();
+  private readonly successors: Successors;
+  private readonly options: Required<Omit<ExpressStoreOptions, "loginFields">>;
+  private readonly logins: LoginFields;
 
   constructor(
     private readonly kv: Kvorum,
@@ -75,7 +125,35 @@ class Sessions {
       sessionStore = "session",
     } = given;
     this.options = { name, ttlMs, userField, sessionStore };
+    this.logins = new LoginFields(given.loginFields, userField);
+    this.successors = new Successors(kv, name);
     if (userField) for (const one of [name, sessionStore]) kv.checkPattern(one);
+  }
+
+  /** Holds the response of a request that has a cookie. Only the first call has an effect. */
+  follow(request: Request, generate: Generate): Visit | undefined {
+    if (this.visits.has(request)) return this.visits.get(request);
+    const { sessionID: id, session, sessionStore: store, res: response } = request;
+    const visit =
+      id && response ? { id, session, seen: session && this.seen.get(session) } : undefined;
+    this.visits.set(request, visit);
+    if (!visit) return undefined;
+    // The store cannot tell who calls `destroy`, so this request gets its own method.
+    request.sessionStore = Object.assign(Object.create(store!), {
+      destroy: (id: string, done?: Callback) =>
+        id === visit.id ? answer(this.end(visit), done) : (store as any).destroy(id, done),
+    });
+    holdResponse(response!, async (release) => {
+      // After an error, the cookie may be that of a login, so it stays too.
+      const maySetCookie = await this.finish(request, visit, generate).catch(warnOfError);
+      const { session, sessionID } = request;
+      // Without an ID, express-session neither saves the session nor sets its cookie.
+      if (!maySetCookie) request.sessionID = undefined;
+      release();
+      request.sessionID = sessionID;
+      if (session) this.lastSave.delete(session);
+    });
+    return visit;
   }
 
   async get(id: string): Promise<Session | undefined> {
@@ -91,13 +169,18 @@ class Sessions {
   }
 
   async set(id: string, session: Session): Promise<void> {
+    await (this.lastSave.get(session) ?? this.saveInOrder(id, session));
+  }
+
+  /** Returns false if the session has ended, or if another request has changed its login. */
+  private async saveInOrder(id: string, session: Session): Promise<boolean> {
     const [value, earlier] = [encode(session), this.saving.get(session)];
     const save = () => this.save(id, session, value);
     // The earlier save of this request would otherwise look like the change of another one.
     const saving = earlier ? earlier.then(save, save) : save();
     if (this.seen.has(session) || session.id === id) this.saving.set(session, saving);
     try {
-      await saving;
+      return await saving;
     } finally {
       if (this.saving.get(session) === saving) this.saving.delete(session);
     }
@@ -105,6 +188,7 @@ class Sessions {
 
   /** Restarts the time of a session. It never restores a session, and never changes its fields. */
   async touch(id: string, session: Session): Promise<void> {
+    if (this.lastSave.has(session)) return this.set(id, session);
     const [{ cookie }, saving] = [session, this.saving.get(session)];
     // The response waits for the touch, so the next request finds what this one has saved.
     if (saving) await Promise.allSettled([saving]);
@@ -126,6 +210,66 @@ class Sessions {
 
   async destroy(id: string): Promise<void> {
     await this.kv.txn({ operations: this.keysOf(id).map((key) => ({ delete: { key } })) });
+  }
+
+  /** Ends the session of a cookie. A login that the request has missed is left to `finish`. */
+  private async end(visit: Visit): Promise<void> {
+    const keys = this.keysOf(visit.id);
+    const operations = keys.map((key) => ({ delete: { key } }));
+    // The request may have saved the session, and need not have waited for that.
+    await Promise.allSettled([visit.session && this.saving.get(visit.session)]);
+    const last = visit.session && this.seen.get(visit.session);
+    for (let found = last; found; found = await this.read(visit.id)) {
+      const stored = decode(found.value);
+      const isOvertaken = !this.logins.keepsUser(decode(last!.value), stored);
+      if (isOvertaken && this.logins.hasUser(stored)) {
+        visit.destroyed ??= "spared";
+        return;
+      }
+      const checks = [{ key: keys[0], revision: found.revision }];
+      if ((await this.kv.txn({ checks, operations })).succeeded) {
+        visit.destroyed ??= isOvertaken ? "missing" : "ended";
+        return;
+      }
+    }
+    visit.destroyed ??= "missing";
+  }
+
+  /** Saves the session before the headers are sent. Returns whether they may set the cookie. */
+  private async finish(request: Request, visit: Visit, generate: Generate): Promise<boolean> {
+    const { session, sessionID: id } = request;
+    const hasUser = !!session && this.logins.hasUser(session);
+    if (session && id && (id === visit.id || hasUser)) {
+      const saving = this.saveInOrder(id, session);
+      this.lastSave.set(session, saving);
+      // express-session reports an error when it asks for the result.
+      if (await saving.catch(() => true)) return true;
+      if (this.logins.logsIn(decode(this.seen.get(session)!.value), session)) {
+        generate(request); // Others may know the ID that has ended.
+        Object.assign(request.session!, session);
+        return true;
+      }
+      if (!hasUser && this.hadUser(visit)) await this.endSuccessor(visit.id);
+      return false;
+    }
+    if (visit.destroyed === "spared") {
+      if (this.hadUser(visit)) await this.destroy(visit.id); // A logout always applies.
+      return this.hadUser(visit);
+    }
+    if (visit.destroyed === "missing")
+      return (await this.endSuccessor(visit.id)) || this.hadUser(visit);
+    return !!visit.seen || !(await this.successors.get(visit.id));
+  }
+
+  /** Applies a logout whose ID had ended. Returns false if a login has replaced that ID. */
+  private async endSuccessor(id: string): Promise<boolean> {
+    const successor = await this.successors.add(id, false);
+    if (typeof successor === "string") await this.destroy(successor);
+    return successor !== true;
+  }
+
+  private hadUser({ seen }: Visit): boolean {
+    return !!seen && this.logins.hasUser(decode(seen.value));
   }
 
   /** Returns the key of the session. With `userField`, its life and data records follow. */
@@ -157,31 +301,67 @@ class Sessions {
   }
 
   /** `value` is what the session was when the request asked to save it. */
-  private async save(id: string, session: Session, value: Buffer): Promise<void> {
+  private async save(id: string, session: Session, value: Buffer): Promise<boolean> {
     const known = this.seen.get(session);
     const [own, seen] = [decode(value), known?.id === id ? known : undefined];
     try {
-      const written = await this.write(id, own, seen);
+      const [written, isValid] = await Promise.all([
+        this.write(id, own, seen),
+        this.noteSuccessor(id, session, own),
+      ]);
       // The session object of a request has an `id`, and can be saved again.
       if (written && (seen || session.id === id)) this.seen.set(session, written);
-      if (written) return;
+      if (!isValid) await this.destroy(id);
+      if (written) return isValid;
       // The requests of one page would otherwise conflict again, until each has won once.
       const waiting = this.kv.within({ timeoutMs: this.kv.timeoutMs });
-      await inTurn(waiting, `${this.keysOf(id)[0]}`, () => this.writeMerged(own, seen!));
+      const key = `${this.keysOf(id)[0]}`;
+      if (!(await inTurn(waiting, key, () => this.writeMerged(own, seen!)))) return false;
       this.seen.set(session, { ...seen!, value });
     } catch (error) {
-      // A full store still accepts a deletion, so that users can log out.
-      if (!isFull(error) || !isLogout(own)) throw error;
+      if (!isFull(error)) throw error;
+      // A full store must not fail the pages that only read, and still accepts a deletion.
+      if (seen && isDeepStrictEqual(fieldsOf(decode(seen.value)), fieldsOf(own))) return true;
+      if (!isLogout(own)) throw error;
       await this.destroy(id);
     }
+    return true;
   }
 
-  /** Writes nothing if the session has ended. */
-  private async writeMerged(own: Session, { id, value }: Seen): Promise<void> {
-    for (let found; (found = await this.read(id));) {
-      const merged = merge(decode(value), own, decode(found.value), this.options.userField);
-      if (await this.write(id, merged, found)) return;
+  /**
+   * Notes what has replaced the ID of the cookie. Returns false if the new session only continues
+   * a login that another request has ended.
+   */
+  private async noteSuccessor(id: string, session: Session, own: Session): Promise<boolean> {
+    const visit = this.replacing.get(session);
+    if (!visit || !this.logins.hasUser(own)) return true;
+    this.replacing.delete(session);
+    if (!visit.seen || !this.logins.keepsUser(decode(visit.seen.value), own)) {
+      await this.successors.noteLogin(visit.id);
+      return true;
     }
+    const isMissing = visit.destroyed === "missing" || visit.destroyed === "spared";
+    const earlier = await (isMissing
+      ? this.successors.get(visit.id)
+      : this.successors.add(visit.id, id));
+    if (earlier === undefined) return !isMissing;
+    return typeof earlier === "string" && !!(await this.read(earlier));
+  }
+
+  /** Returns false if the rule lets the request store nothing. */
+  private async writeMerged(own: Session, { id, value }: Seen): Promise<boolean> {
+    const seen = decode(value);
+    // Each request moves the expiry of the cookie, which is no change.
+    const settings = (one: Session) => ({ ...one.cookie, expires: null });
+    const hasOwnCookie = !isDeepStrictEqual(settings(seen), settings(own));
+    for (let found; (found = await this.read(id));) {
+      const stored = decode(found.value);
+      const fields = this.logins.merge(fieldsOf(seen), fieldsOf(own), fieldsOf(stored));
+      if (!fields) break;
+      const { cookie } = hasOwnCookie ? own : stored;
+      if (await this.write(id, { cookie, ...fields }, found)) return true;
+    }
+    return false;
   }
 
   /** Returns undefined if the session has changed or ended since it was `seen`. */
@@ -218,9 +398,9 @@ class Sessions {
 
   private userOf(session: Session): string {
     const { userField } = this.options;
-    const user = userField ? fieldAt(session, userField) : null;
+    const user = userField ? valueAt(session, userField) : undefined;
     if (typeof user === "string" || Number.isSafeInteger(user)) return `${user}`;
-    if (user == null || user === false) return "";
+    if (user === undefined) return "";
     throw wrongType(`text or an integer in the userField "${userField}" of the session`, user);
   }
 
@@ -244,6 +424,10 @@ function encode(session: Session): Buffer {
 
 function decode(value: Buffer): Session {
   return JSON.parse(value.toString());
+}
+
+function fieldsOf({ cookie: _, ...fields }: Session): Fields {
+  return fields;
 }
 
 /** The session without the time of its cookie, which `get` takes from the expiry of the record. */

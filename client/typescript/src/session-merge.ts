@@ -1,60 +1,103 @@
-// Merges the changes of two concurrent requests to one session of Express. This module is pure.
+// Decides what a request stores if other requests have changed its session. This module is pure.
+//
+// 1. A request stores only the fields that it has changed. If two requests change the same field, the
+//    last one wins.
+// 2. It stores nothing if the session has ended, or if a login field has changed since the request
+//    read it. A request that itself logs in or out is the exception.
+//
+// A login or a logout takes over no fields that another request has stored for another user, because
+// these could give rights. Python's session_merge.py does the same, and both pass the vectors in
+// tests/integrations/session_merges.json.
 import { isDeepStrictEqual } from "node:util";
 
-export type Cookie = {
-  originalMaxAge?: number | false | null;
-  expires?: Date | string | false | null;
-};
-export type Session = { cookie: Cookie; passport?: { user?: unknown }; [field: string]: unknown };
+export type Fields = Record<string, unknown>;
 
-export const fieldAt = (session: Session, path: string): unknown =>
-  path.split(".").reduce((inner: any, name) => inner?.[name], session);
+const DEFAULT_LOGIN_FIELDS = [
+  "_auth_user_id", // Django
+  "_auth_user_hash",
+  "_user_id", // Flask-Login
+  "passport.user",
+  "user",
+  "user_id",
+  "userId",
+  "username",
+];
 
-const isSet = (value: unknown) => value != null && value !== false;
-
-/**
- * Returns what to store if this request has changed `loaded` to `own`, and others to `stored`. The
- * rules are those of Python's integrations/loaded_session.py:
- *
- * - Requests may add different fields. Other changes are not mixed, because a field such as `role`
- *   belongs to the user that its request has seen. The last request wins.
- * - A request that withdraws a field wins even if it ends first, because this may be a logout.
- * - If each withdraws another field, both stay withdrawn. After further changes, the session becomes
- *   empty, because a withdrawal without the change that belongs to it could give rights.
- */
-export function merge(loaded: Session, own: Session, stored: Session, userField: string): Session {
-  // Each request moves the expiry of the cookie.
-  const settings = (one: Session) => ({ ...one.cookie, expires: null });
-  const { cookie } = isDeepStrictEqual(settings(loaded), settings(own)) ? stored : own;
-  const [ours, theirs] = [own, stored].map((one) => changesOf(loaded, one, userField));
-  if (!ours.all.length) return { ...stored, cookie };
-  if (theirs.withdrawn.every((field) => ours.withdrawn.includes(field))) {
-    const fits = (field: string) =>
-      isDeepStrictEqual(own[field], stored[field]) ||
-      !(field in loaded || (field in own && field in stored));
-    const haveOnlyAdded = [...ours.all, ...theirs.all].every(fits);
-    return haveOnlyAdded ? { ...stored, ...own, cookie } : { ...own, cookie };
-  }
-  if (ours.withdrawn.every((field) => theirs.withdrawn.includes(field))) return stored;
-  // Two logins can add the same fields.
-  const isSame = isDeepStrictEqual(ours.others, theirs.others);
-  if (!isSame || ours.others.some((field) => isSet(loaded[field]))) return { cookie };
-  const withdrawn = Object.fromEntries(theirs.withdrawn.map((field) => [field, stored[field]]));
-  return { ...own, ...withdrawn, cookie };
+/** Returns the value of a login field, or undefined if it is not set. */
+export function valueAt(fields: Fields, name: string): unknown {
+  const path = Object.hasOwn(fields, name) ? [name] : name.split(".");
+  const value = path.reduce((inner: any, part) => inner?.[part], fields);
+  return value === null || value === false || value === "" ? undefined : value;
 }
 
-/** To withdraw a field is to remove it or the user in it, or to set either to null or false. */
-function changesOf(loaded: Session, changed: Session, userField: string) {
-  const all = Object.keys({ ...loaded, ...changed })
-    .filter((field) => field !== "cookie" && !isDeepStrictEqual(loaded[field], changed[field]))
-    .sort();
-  const withdraws = (field: string) =>
-    (isSet(loaded[field]) && !isSet(changed[field])) ||
-    ["passport.user", userField].some(
-      (path) =>
-        path.startsWith(`${field}.`) &&
-        isSet(fieldAt(loaded, path)) &&
-        !isSet(fieldAt(changed, path)),
+const has = (fields: Fields, name: string, value: unknown) =>
+  Object.hasOwn(fields, name) && isDeepStrictEqual(fields[name], value);
+
+const only = (fields: Fields, isWanted: (name: string, value: unknown) => boolean) =>
+  Object.fromEntries(Object.entries(fields).filter(([name, value]) => isWanted(name, value)));
+
+/** The fields of a session that give rights. A dot in a name selects a nested field. */
+export class LoginFields {
+  private readonly names: readonly string[];
+  /** Those that name the user: the given one, or else the usual ones among them, or else all. */
+  private readonly users: readonly string[];
+
+  constructor(names: readonly string[] = DEFAULT_LOGIN_FIELDS, user?: string) {
+    const usual = names.filter((name) => DEFAULT_LOGIN_FIELDS.includes(name));
+    this.names = user ? [user, ...names] : [...names];
+    this.users = user ? [user] : usual.length ? usual : this.names;
+  }
+
+  /**
+   * Returns the fields to store, or undefined if the request must store nothing. The request has
+   * changed `seen` to `own`, and others have changed it to `stored`, or have ended the session.
+   */
+  merge(seen: Fields, own: Fields, stored: Fields | undefined): Fields | undefined {
+    const disputed = stored ? this.differences(own, stored) : [];
+    const isOvertaken =
+      !stored || (disputed.length > 0 && this.differences(seen, stored).length > 0);
+    if (this.logsIn(seen, own) && (isOvertaken || this.hasUser(seen))) return own;
+    if (!stored) return undefined;
+    const changed = only(own, (name, value) => !has(seen, name, value));
+    const isCleared = Object.keys(changed).length === Object.keys(own).length;
+    if (this.logsOut(seen, own) && (isOvertaken || isCleared)) {
+      const outdated = disputed.flatMap((name) => [name, name.split(".")[0]]);
+      const exists = (name: string) => Object.hasOwn(stored, name) || Object.hasOwn(changed, name);
+      return only(own, (name) => exists(name) && !outdated.includes(name));
+    }
+    if (isOvertaken) return undefined;
+    const kept = only(stored, (name) => Object.hasOwn(own, name) || !Object.hasOwn(seen, name));
+    return { ...kept, ...changed };
+  }
+
+  hasUser(fields: Fields): boolean {
+    return this.users.some((name) => valueAt(fields, name) !== undefined);
+  }
+
+  /** Only an ID is a new user. A changed object can be the profile of the same one. */
+  logsIn(seen: Fields, own: Fields): boolean {
+    const isNew = (name: string) => {
+      const [old, now] = [valueAt(seen, name), valueAt(own, name)];
+      if (old === undefined || now === undefined) return true;
+      return typeof now !== "object" && `${old}` !== `${now}`;
+    };
+    return this.hasUser(own) && this.users.every(isNew);
+  }
+
+  /** Whether both have the same user. */
+  keepsUser(seen: Fields, own: Fields): boolean {
+    return this.users.every((name) => isDeepStrictEqual(valueAt(seen, name), valueAt(own, name)));
+  }
+
+  private logsOut(seen: Fields, own: Fields): boolean {
+    return this.users.some(
+      (name) => valueAt(seen, name) !== undefined && valueAt(own, name) === undefined,
     );
-  return { all, withdrawn: all.filter(withdraws), others: all.filter((one) => !withdraws(one)) };
+  }
+
+  private differences(one: Fields, other: Fields): string[] {
+    return this.names.filter(
+      (name) => !isDeepStrictEqual(valueAt(one, name), valueAt(other, name)),
+    );
+  }
 }

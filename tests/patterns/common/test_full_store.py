@@ -10,7 +10,6 @@ import kvorum
 from kvorum import QuotaExceeded
 from kvorum.patterns import Cache, FeatureFlags, Lock, Queue, SessionStore
 from kvorum.patterns.queue import layout
-from kvorum.patterns.sessions.rotation.visit import LoginFields, Visit
 from tests.support.client.jobs import take
 from tests.support.eventually import DEADLINE_SECONDS, cancel, eventually
 
@@ -104,5 +103,5 @@ async def test_beyond_the_headroom_users_can_still_log_out(kv):
     (ann, _), (bob, _) = await sessions.create("ann"), await sessions.create("bob")
     await fill(kv, 4 * QUOTA_BYTES)
     assert await sessions.destroy(ann, retire=True)
-    assert await Visit(sessions, bob, (), LoginFields()).end()
+    assert await sessions.destroy(bob)
     assert [await sessions.get(token) for token in (ann, bob)] == [None, None]

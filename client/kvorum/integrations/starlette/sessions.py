@@ -13,6 +13,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from kvorum.durations import Duration, to_milliseconds, to_seconds
 from kvorum.errors import InvalidArgument
 from kvorum.integrations import STORE_IS_AWAY
+from kvorum.integrations.session_merge import LoginFields
 from kvorum.integrations.starlette._request_session import RequestSession, _Cookie
 from kvorum.integrations.starlette._session_dict import DictSession
 from kvorum.integrations.starlette.responses import (
@@ -26,7 +27,6 @@ from kvorum.integrations.starlette.responses import (
 from kvorum.patterns import SessionStore
 from kvorum.patterns.sessions import UNTIL_CLOSED
 from kvorum.patterns.sessions.data import check_names
-from kvorum.patterns.sessions.rotation.visit import LoginFields
 from kvorum.patterns.shared.arguments import check_text
 
 __all__ = ["RequestSession", "SessionMiddleware"]
@@ -50,11 +50,10 @@ class SessionMiddleware:
     later change raises `InvalidArgument`.
 
     The dict needs `user_field`, the name of the field that holds the user, as text or an integer.
-    It gives the session its `user`, so `of_user` and `destroy_all` find the login. False, or an
-    empty `login_fields`, says that there is no such field. `login_fields` names all further fields
-    that give rights. Setting a named field replaces the token. For a minute, the earlier token
-    still shows its earlier values, unless they were removed or set to None. With a user field, all
-    tokens share the other fields. If no field is named, setting any field replaces the token.
+    It gives the session its `user`, so `of_user` and `destroy_all` find the login. `login_fields`
+    names all further fields that give rights. If no field holds the user, pass `user_field=False`
+    with `login_fields`, which may be empty. A change of a named field replaces the token. A request
+    with the earlier token then stores nothing and sets no cookie, unless it logs in or out.
 
     A response that sets the cookie is private, whatever `Cache-Control` the application has set.
 
@@ -144,13 +143,13 @@ class SessionMiddleware:
                     refusal = service_unavailable(connection, error)
                     is_replaced = session._cookie in (_Cookie.SET, _Cookie.DELETE)  # noqa: SLF001 - of this package
                     if is_replaced:
-                        await self._set_cookies(session, refusal.headers)
+                        await self._set_cookie(session, refusal.headers)
                     await respond(refusal, self.app, scope, receive, send)
                     raise _NotSaved from error
                 session._has_response = True  # noqa: SLF001 - both are of this package
                 if session._is_loaded:  # noqa: SLF001 - as above
                     headers.add_vary_header("Cookie")
-                await self._set_cookies(session, headers)
+                await self._set_cookie(session, headers)
             await send(message)
 
         with suppress(_NotSaved):
@@ -162,7 +161,7 @@ class SessionMiddleware:
             return RequestSession(store, connection.cookies.get(self._name))
         if "session" in connection.scope:
             raise InvalidArgument("another middleware provides request.session: remove that one")
-        return DictSession(store, connection.cookies, self._name, self._logins)
+        return DictSession(store, connection.cookies.get(self._name), self._logins)
 
     def _refuse_same_cookie(self, *apps: object) -> None:
         """Starlette's middleware can be before this one, behind it, or in a mounted application."""
@@ -174,18 +173,18 @@ class SessionMiddleware:
                 "sqladmin add the middleware of Starlette themselves"
             )
 
-    async def _set_cookies(self, session: RequestSession, headers: MutableHeaders) -> None:
-        cookies = await session._new_cookies(self._name, self._max_age)  # noqa: SLF001 - of this package
-        for name, value in cookies.items():
-            response = Response()
-            if value:
-                max_age = None if value.startswith(UNTIL_CLOSED) else self._max_age
-                response.set_cookie(name, value, max_age=max_age, **self._options)
-            else:
-                response.delete_cookie(name, **self._options)
-            headers.append("Set-Cookie", response.headers["Set-Cookie"])
-        if cookies:
-            make_private(headers)
+    async def _set_cookie(self, session: RequestSession, headers: MutableHeaders) -> None:
+        value = await session._new_cookie(self._max_age)  # noqa: SLF001 - of this package
+        if value is None:
+            return
+        response = Response()
+        if value:
+            max_age = None if value.startswith(UNTIL_CLOSED) else self._max_age
+            response.set_cookie(self._name, value, max_age=max_age, **self._options)
+        else:
+            response.delete_cookie(self._name, **self._options)
+        headers.append("Set-Cookie", response.headers["Set-Cookie"])
+        make_private(headers)
 
 
 def _login_fields(
@@ -196,13 +195,19 @@ def _login_fields(
     if user_field is not None and user_field is not False:
         if not (check_text("user_field", user_field) and has_dict):
             raise InvalidArgument("user_field needs a name, and request_session=True")
-        return LoginFields([user_field, *(names or ())], user_field)
+        return LoginFields(names or (), user_field)
     if names and not has_dict:
         raise InvalidArgument("login_fields names fields of the dict: add request_session=True")
     if has_dict and user_field is None and names != []:
         raise InvalidArgument(
             "request_session=True needs the field of request.session that holds the user, or "
             'destroy_all would not end the login: add user_field="user" with the name of your '
-            "field, or user_field=False if no field holds the user"
+            "field. If no field holds the user, pass user_field=False and login_fields"
         )
-    return LoginFields(names, None)
+    if has_dict and names is None:
+        raise InvalidArgument(
+            'user_field=False needs login_fields: replace it by user_field="user" with the name of '
+            "the field that holds the user, or name all fields that give rights in login_fields. "
+            "If you log in only with request.state.session.login, pass login_fields=[]"
+        )
+    return LoginFields(names or ())

@@ -6,7 +6,7 @@ from typing import Any, Final
 from kvorum import limits
 from kvorum.codecs import JSON
 from kvorum.errors import InvalidArgument, LimitExceeded
-from kvorum.patterns.shared.arguments import check_type
+from kvorum.patterns.shared.arguments import check_id, check_type
 
 MAX_SESSION_BYTES: Final = 256 * limits.KIB
 """The maximum size of the data of a session, as JSON."""
@@ -44,3 +44,11 @@ def encode_data(data: dict[str, Any]) -> bytes:
             actual=size,
         )
     return encoded
+
+
+def user_in(data: Mapping[str, Any], field: str | None) -> str | None:
+    """The user as text. None if the field is missing, or if its value cannot name a user."""
+    try:
+        return (check_id("the user", data[field]) or None) if field and field in data else None
+    except InvalidArgument:
+        return None

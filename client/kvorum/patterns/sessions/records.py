@@ -9,6 +9,7 @@ from kvorum import keys
 from kvorum.codecs import JSON
 from kvorum.durations import to_milliseconds, to_seconds
 from kvorum.entry import Entry, instant
+from kvorum.patterns.sessions.data import user_in
 from kvorum.patterns.sessions.results import Session
 from kvorum.patterns.shared.read_only import ReadOnlyDict
 
@@ -46,6 +47,18 @@ class Found(NamedTuple):
         """The value for a new life record, whose own time is not that of the session."""
         created_ms = (self.session.created_at - instant(0)) // timedelta(milliseconds=1)
         return {**self.life, "created_ms": created_ms}
+
+    def life_for(
+        self, data: Mapping[str, Any], user_field: str | None, *, had_field: bool
+    ) -> Mapping[str, Any]:
+        """Like `rewritten_life`, with the user in this field of the data.
+
+        A session whose user was never in the field keeps the user that `create` gave it.
+        """
+        life, user = self.rewritten_life, user_in(data, user_field)
+        if user_field is not None and (user or had_field or "user_field" in life):
+            return {**life, "user": user, "user_field": user_field}
+        return life
 
     def expires_at(self, refreshed_at: datetime) -> datetime:
         idle_at = refreshed_at + timedelta(milliseconds=self.life["idle_ms"])

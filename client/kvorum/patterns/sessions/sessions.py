@@ -4,8 +4,7 @@
     NAME:ID:end          expires at the maximum age, if the session has one
     NAME:ID:life:HASH    {"user", "idle_ms", "ends", "created_ms"}: expires after the idle time
     NAME:ID:refreshed    expires a tenth of the idle time after each refresh
-    NAME:ID:tokens       the earlier tokens of `request.session`: see rotation/
-    NAME:retired:HASH    expires RETIRED_SECONDS after the token was replaced
+    NAME:retired:HASH    expires RETIRED_SECONDS after the token was replaced; false after a login
     NAME:retired:ID      the same, after `destroy_all` has ended the session and kept another one
     index NAME.user      USER:ID, of the life record
 
@@ -41,8 +40,7 @@ from kvorum.durations import Duration, to_seconds, ttl_to_milliseconds
 from kvorum.entry import Entry, IndexEntry, Page
 from kvorum.errors import InvalidArgument, LimitExceeded, QuotaExceeded
 from kvorum.kv import KV
-from kvorum.patterns.sessions.data import Fields, check_data, check_names, encode_data
-from kvorum.patterns.sessions.hooks import Hook
+from kvorum.patterns.sessions.data import Fields, check_data, check_names, encode_data, user_in
 from kvorum.patterns.sessions.records import Found, id_in, log_invalid, session_in
 from kvorum.patterns.sessions.results import Session, SessionPage
 from kvorum.patterns.sessions.tokens import ID_BYTES, ID_LENGTH, RETIRED_SECONDS, Token
@@ -66,9 +64,6 @@ MAX_RESULT_BYTES."""
 REFRESH_FRACTION: Final = 0.1
 """The part of the idle time that has to pass before a refresh writes again."""
 
-_Result = Awaitable[Session | None]
-REFRESH: Final = Hook[Callable[["SessionStore", float | None], _Result]]("refresh")
-UPDATE: Final = Hook[Callable[["SessionStore", Fields, list[str], float | None], _Result]]("update")
 AFTER_DESTROY_ALL: Final = ContextVar[Callable[[], None]]("AFTER_DESTROY_ALL", default=lambda: None)
 
 
@@ -159,7 +154,7 @@ class SessionStore:
                     atomic.delete_range(self._prefix(replaced.id))
                     if old.session.user is None and not old.is_over:
                         fields = {**old.session.data, **given}
-                self._retire(atomic, replaced.hash)
+                self._retire(atomic, replaced.hash, by_login=True)
             encoded = encode_data(fields)
             self._put_session(atomic, token, user, encoded, idle_ms)
             result = await atomic.otherwise().commit(timeout=deadline.left())
@@ -191,7 +186,7 @@ class SessionStore:
             life = peek(kv, self._life(parsed), None)
         except KeyError:
             return DECLINED
-        if refreshed is None or refreshed.expires_at is None or REFRESH.get(parsed.text):
+        if refreshed is None or refreshed.expires_at is None:
             return DECLINED
         # The time of the store is before the expiry of `refreshed`.
         found = session_in(life, data, end, refreshed.expires_at, self._lifetime)
@@ -208,9 +203,6 @@ class SessionStore:
         it, so that its user can still log out.
         """
         parsed = Token.parse(token)
-        if hook := REFRESH.get(parsed.text):
-            with REFRESH.set(parsed.text, None):
-                return await hook(self, timeout)
         deadline = Deadline.of(self._kv, timeout)
         while found := await self._read(parsed, deadline.left(), self._consistency):
             if found.is_over:
@@ -276,10 +268,6 @@ class SessionStore:
 
         def added(data: dict[str, Any]) -> dict[str, Any]:
             return (check_data(fields(data)) if callable(fields) else given) | more
-
-        if hook := UPDATE.get(parsed.text):
-            with UPDATE.set(parsed.text, None):
-                return await hook(self, added if callable(fields) else added({}), removed, timeout)
 
         def changed(old: Mapping[str, Any]) -> bytes:
             data = dict(old)
@@ -510,11 +498,66 @@ class SessionStore:
             page.complete,
         )
 
-    async def _end_rotated(self, token: str) -> None:
-        """End the session whose token a rotation has replaced in the last minute."""
+    async def _change_login(
+        self,
+        token: str,
+        change: Callable[[dict[str, Any]], dict[str, Any] | None],
+        user_field: str | None,
+        *,
+        is_login: bool,
+        only_removes: bool,
+    ) -> tuple[str, Session] | None:
+        """Change the data, the user and the token together, for `request.session`.
+
+        `change` returns the new data, or None to store nothing. Return the new token and the
+        session, or None if nothing was stored.
+        """
+        old, deadline = Token.parse(token), Deadline.of(self._kv, None)
+        while (found := await self._read(old, deadline.left())) and not found.is_over:
+            if (data := change(dict(found.session.data))) is None:
+                break
+            had_field = user_in(found.session.data, user_field) is not None
+            life = found.life_for(data, user_field, had_field=had_field)
+            new, encoded = Token.new(urlsafe_b64decode(old.id)), encode_data(data)
+            atomic = self._if_unchanged(old, found).delete(self._life(old))
+            atomic.put(self._data(new.id), encoded, ttl=found.idle, type="bytes")
+            self._put_life(atomic, new, life)
+            self._retire(atomic, old.hash, by_login=is_login)
+            if only_removes:
+                atomic.use_headroom()
+            if (await atomic.otherwise().commit(timeout=deadline.left())).succeeded:
+                return new.text, replace(
+                    found.session, user=life["user"], data=JSON.decode(encoded)
+                )
+            await deadline.back_off()
+        return None
+
+    async def _follow_user_field(self, token: str, field: str, *, had_field: bool) -> str | None:
+        """Give the session the user in this field of its data. Return the user of the session."""
+        parsed, deadline = Token.parse(token), Deadline.of(self._kv, None)
+        while (found := await self._read(parsed, deadline.left())) and not found.is_over:
+            life = found.life_for(found.session.data, field, had_field=had_field)
+            user: str | None = life["user"]
+            if user == found.session.user:
+                return user
+            atomic = self._if_unchanged(parsed, found).touch(self._data(parsed.id), found.idle)
+            self._put_life(atomic.use_headroom(), parsed, life)
+            if (await atomic.otherwise().commit(timeout=deadline.left())).succeeded:
+                return user
+            await deadline.back_off()
+        return None
+
+    async def _end_rotated(self, token: str, *, after_login: bool) -> bool:
+        """End the session whose token a rotation has replaced in the last minute.
+
+        Return False and end nothing if a login has replaced it, unless `after_login` is set.
+        """
         parsed = Token.parse(token)
-        atomic = self._kv.atomic().check(self._retired(parsed.hash), exists=True)
-        await atomic.delete_range(self._prefix(parsed.id)).otherwise().commit()
+        if (retired := await self._kv.get(self._retired(parsed.hash), type="json")) is not None:
+            if not (retired.value or after_login):
+                return False
+            await self._kv.delete_range(self._prefix(parsed.id))
+        return True
 
     async def _end_all(
         self, ids: set[str], keep: str | None, timeout: float | None, *, retire: bool
@@ -598,6 +641,11 @@ class SessionStore:
         atomic = self._kv.atomic().check(self._life(token), exists=True)
         return atomic.check(self._end(token.id), exists=True) if found.end else atomic
 
+    def _if_unchanged(self, token: Token, found: Found) -> Atomic:
+        atomic = self._if_it_exists(token, found)
+        atomic.check(self._life(token), revision=found.life_revision)
+        return atomic.check(self._data(token.id), revision=found.data_revision)
+
     def _put_session(
         self, atomic: Atomic, token: Token, user: str | None, data: bytes, idle_ms: int
     ) -> None:
@@ -607,8 +655,8 @@ class SessionStore:
         if self._lifetime is not None:
             atomic.put(self._end(token.id), True, ttl=self._lifetime, type="json")
 
-    def _retire(self, atomic: Atomic, hash: str) -> None:
-        atomic.put(self._retired(hash), True, ttl=RETIRED_SECONDS, type="json")
+    def _retire(self, atomic: Atomic, hash: str, *, by_login: bool = False) -> None:
+        atomic.put(self._retired(hash), not by_login, ttl=RETIRED_SECONDS, type="json")
 
     def _put_life(self, atomic: Atomic, token: Token, life: Mapping[str, Any]) -> None:
         user, idle = life["user"], to_seconds(life["idle_ms"])
@@ -637,9 +685,6 @@ class SessionStore:
 
     def _refreshed(self, id: str) -> str:
         return f"{self._name}:{id}:refreshed"
-
-    def _tokens(self, id: str) -> str:
-        return f"{self._name}:{id}:tokens"
 
     def _retired(self, hash: str) -> str:
         return f"{self._name}:retired:{hash}"

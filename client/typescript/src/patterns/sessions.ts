@@ -15,7 +15,7 @@ type Life = { user?: string | null; idle_ms: number; ends?: boolean; created_ms?
 
 const MAX_DATA_BYTES = 256 * 1024;
 const PAGE_SIZE = 100;
-const RETIRED_MS = 60_000;
+export const RETIRED_MS = 60_000;
 /** The TTL of an end record counts from its write, which follows the read that has computed it. */
 const END_TOLERANCE_MS = 1000;
 

@@ -1,0 +1,42 @@
+// Lets a session store answer before express-session decides about the cookie.
+//
+// express-session sends the headers first, and saves the session afterwards. A slow response would
+// then give the browser the ID of an ended session, in place of the one that a login has just set.
+import type { ServerResponse } from "node:http";
+
+/** Sends the response. It is called once, and synchronously runs the `end` of express-session. */
+type Release = () => void;
+
+/**
+ * Calls `hold` when the application ends a response whose headers were not sent yet. Meanwhile, the
+ * response counts as sent, and later changes of its status and headers have no effect.
+ */
+export function holdResponse(response: ServerResponse, hold: (release: Release) => void): void {
+  const end = response.end;
+  let isHeld = false;
+  response.end = ((...given: Parameters<typeof end>) => {
+    if (isHeld) return response;
+    if (response.headersSent) return end.apply(response, given);
+    const [{ statusCode, statusMessage }, headers] = [response, response.getHeaders()];
+    isHeld = true;
+    Object.defineProperty(response, "headersSent", { value: true, configurable: true });
+    hold(() => {
+      isHeld = false;
+      Reflect.deleteProperty(response, "headersSent");
+      try {
+        Object.assign(response, { statusCode, statusMessage });
+        for (const name of Object.keys({ ...headers, ...response.getHeaders() })) {
+          const value = headers[name];
+          if (value === undefined) response.removeHeader(name);
+          else if (value !== response.getHeader(name)) response.setHeader(name, value);
+        }
+        end.apply(response, given);
+      } catch (error) {
+        // The caller of `end` has returned, so only the connection can report the error.
+        process.emitWarning(`a response was not sent: ${error}`);
+        response.destroy();
+      }
+    });
+    return response;
+  }) as typeof end;
+}

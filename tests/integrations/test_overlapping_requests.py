@@ -1,0 +1,218 @@
+"""The one rule for overlapping requests, in Django, Flask and Starlette.
+
+tests/typescript/test_express.py runs the same model and the same vectors with Express.
+"""
+
+import asyncio
+import json
+import threading
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import flask
+import pytest
+from django.contrib.sessions.exceptions import SessionInterrupted
+from django.contrib.sessions.middleware import SessionMiddleware as DjangoMiddleware
+from django.http import HttpResponse
+from django.test import RequestFactory, override_settings
+from flask_session import Session
+from starlette.responses import Response
+
+from kvorum import KV
+from kvorum.integrations.cachelib import KvorumCache
+from kvorum.integrations.session_merge import LoginFields
+from kvorum.integrations.starlette import SessionMiddleware
+from kvorum.patterns import SessionStore
+from tests.integrations import django_site
+from tests.support.eventually import DEADLINE_SECONDS
+from tests.support.web.overlapping import (
+    LOGIN_FIELDS,
+    VIEWS,
+    Answer,
+    Browser,
+    Fields,
+    Site,
+    Steps,
+    carry_out,
+    check_model,
+)
+
+django_site.configure()
+
+VECTORS = json.loads(Path(__file__).with_name("session_merges.json").read_text("utf-8"))
+
+
+class ThreadedSite(ABC):
+    """Each request has a thread. A step "pause" moves the wait of a view from its beginning."""
+
+    renews_by_copy = False
+
+    @abstractmethod
+    def answer(self, cookie: str, view: Callable[..., None]) -> Answer:
+        """Send a request, whose view gets the session and the calls of the framework."""
+
+    async def begin(self, cookie: str, steps: Steps) -> Any:
+        loop, may_end = asyncio.get_running_loop(), threading.Event()
+        loaded: asyncio.Future[Fields] = loop.create_future()
+
+        def view(session: Any, **calls: Callable[[], object]) -> None:
+            seen = {name: value for name, value in session.items() if name != "_permanent"}
+
+            def pause() -> None:
+                loop.call_soon_threadsafe(loaded.set_result, seen)
+                assert may_end.wait(DEADLINE_SECONDS)
+
+            carry_out(
+                steps if ["pause"] in steps else [["pause"], *steps], session, pause=pause, **calls
+            )
+
+        answer = loop.run_in_executor(None, self.answer, cookie, view)
+
+        async def finish() -> Answer:
+            may_end.set()
+            return await answer
+
+        return await loaded, finish
+
+
+class DjangoSite(ThreadedSite):
+    def answer(self, cookie: str, view: Callable[..., None]) -> Answer:
+        def respond(request: Any) -> HttpResponse:
+            session = request.session
+            view(session, renew=session.cycle_key, clear=session.flush, end=session.flush)
+            return HttpResponse()
+
+        try:
+            response = DjangoMiddleware(respond)(RequestFactory().get("/", HTTP_COOKIE=cookie))
+        except SessionInterrupted:
+            return Answer(400, [])
+        return Answer(200, [one.OutputString() for one in response.cookies.values()])
+
+
+class FlaskSite(ThreadedSite):
+    def __init__(self) -> None:
+        self._app = app = flask.Flask(__name__)
+        cache = KvorumCache("memory:", login_fields=LOGIN_FIELDS, call_timeout=DEADLINE_SECONDS)
+        app.config.update(SESSION_TYPE="cachelib", SESSION_CACHELIB=cache, TESTING=True)
+        Session(app)
+
+        @app.get("/")
+        def respond() -> str:
+            session = flask.session
+            renew = partial(app.session_interface.regenerate, session)  # type: ignore[attr-defined]  # of Flask-Session
+            flask.request.environ["view"](
+                session, renew=renew, clear=session.clear, end=session.clear
+            )
+            return ""
+
+    def answer(self, cookie: str, view: Callable[..., None]) -> Answer:
+        client = self._app.test_client(use_cookies=False)
+        response = client.get("/", headers={"Cookie": cookie}, environ_overrides={"view": view})
+        return Answer(response.status_code, response.headers.getlist("Set-Cookie"))
+
+
+class StarletteSite:
+    renews_by_copy = False
+
+    def __init__(self, kv: KV) -> None:
+        self._store = SessionStore(kv, ttl=1800)
+
+    async def begin(self, cookie: str, steps: Steps) -> Any:
+        loaded: asyncio.Future[Fields] = asyncio.Future()
+        may_end, messages = asyncio.Event(), asyncio.Queue[Any]()
+
+        async def view(scope: Any, receive: Any, send: Any) -> None:
+            session = scope["session"]
+            loaded.set_result(dict(session))
+            await may_end.wait()
+            if steps == [["renew"]]:  # A login replaces the token without this call.
+                await scope["state"]["session"].rotate()
+            carry_out(steps, session, renew=lambda: None, clear=session.clear, end=session.clear)
+            await Response()(scope, receive, send)
+
+        app = SessionMiddleware(
+            view,
+            store=self._store,
+            request_session=True,
+            user_field="user",
+            login_fields=["verified"],
+        )
+        scope = {"type": "http", "headers": [(b"cookie", cookie.encode())]}
+        task = asyncio.create_task(app(scope, messages.get, messages.put))
+
+        async def finish() -> Answer:
+            may_end.set()
+            await task
+            start = messages.get_nowait()
+            cookies = [value.decode() for name, value in start["headers"] if name == b"set-cookie"]
+            return Answer(start["status"], cookies)
+
+        return await loaded, finish
+
+
+@pytest.fixture(params=["Django", "Flask", "Starlette"])
+def site(request: pytest.FixtureRequest, kv: KV) -> Iterator[Site]:
+    with django_site.cache_settings("memory:", call_timeout=30, login_fields=LOGIN_FIELDS):
+        yield {"Django": DjangoSite, "Flask": FlaskSite, "Starlette": partial(StarletteSite, kv)}[
+            request.param
+        ]()
+
+
+@pytest.mark.parametrize("vector", VECTORS, ids=[vector["name"] for vector in VECTORS])
+def test_the_shared_vectors(vector: dict[str, Any]) -> None:
+    logins = LoginFields(vector.get("login_fields"), vector.get("user_field"))
+    assert logins.merge(vector["seen"], vector["own"], vector["stored"]) == vector["result"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("user", [None, "ann"])
+async def test_all_pairs_and_random_triples(site: Site, user: str | None) -> None:
+    await check_model(site, user)
+
+
+async def logged_in(site: Site) -> Browser:
+    browser = Browser(site)
+    await browser.get([["set", "user", "ann"], ["set", "cart", []]])
+    return browser
+
+
+@pytest.mark.parametrize("logout", ["logout", "logout by removal", "logout with a message"])
+@pytest.mark.parametrize("steps", [[["renew"], ["pause"]], [["renew"]]], ids=["early", "late"])
+@pytest.mark.parametrize("site", ["Django", "Flask"], indirect=True)
+async def test_a_new_id_does_not_undo_a_logout(site: Site, steps: Steps, logout: str) -> None:
+    browser = await logged_in(site)
+    _, log_out = await site.begin(browser.cookie, VIEWS[logout])
+    _, renew = await site.begin(browser.cookie, steps)
+    browser.receive(await log_out())
+    browser.receive(await renew())
+    assert "user" not in await browser.get([])
+
+
+async def test_a_logout_with_the_old_cookie_ends_the_renewed_session(site: Site) -> None:
+    browser = await logged_in(site)
+    _, renew = await site.begin(browser.cookie, [["renew"]])
+    on_its_way = await renew()
+    await browser.get(VIEWS["logout"])
+    browser.receive(on_its_way)
+    assert await browser.get([]) == {}
+
+
+async def test_a_page_that_empties_a_session_does_not_undo_a_login(site: Site) -> None:
+    for login in "login", "OAuth callback":
+        browser = Browser(site)
+        await browser.get(VIEWS["flash a message"])
+        await browser.overlap([login, "show messages"], [0, 1, 0, 1])
+        assert (await browser.get([])).get("user") == "bob"
+
+
+@pytest.mark.parametrize("site", ["Django"], indirect=True)
+@pytest.mark.parametrize("order", [[0, 1, 0, 1], [0, 0, 1, 1]])
+async def test_a_poll_that_always_saves_does_not_undo_a_login(site: Site, order: list[int]) -> None:
+    with override_settings(SESSION_SAVE_EVERY_REQUEST=True):
+        browser = Browser(site)
+        await browser.get(VIEWS["add to cart"])
+        await browser.overlap(["login", "poll"], order)
+        assert await browser.get([]) == {"cart": ["pen"], "user": "bob"}

@@ -1,0 +1,218 @@
+"""A browser whose requests overlap, and a model of the session that they leave, for any framework.
+
+A view is a list of steps. It reads the session, waits until the test lets it continue, and carries
+out its steps. All requests of a round are sent with the same cookie, but one may reach the server
+only after another has ended. The field `user` names the user, and `verified` is a further login
+field. `admin` is a right that the application has not named. Both hold the user who earned them.
+"""
+
+from collections.abc import Awaitable, Callable, Iterator
+from dataclasses import dataclass, field
+from http.cookies import SimpleCookie
+from itertools import product
+from random import Random
+from typing import Any, NamedTuple, Protocol
+
+type Steps = list[list[Any]]
+type Fields = dict[str, Any]
+
+LOGIN_FIELDS = ["user", "verified"]
+RIGHTS = ("verified", "admin")
+_DROP_RIGHTS = [["pop", name] for name in RIGHTS]
+
+ORDINARY: dict[str, Steps] = {
+    "poll": [],
+    "add to cart": [["append", "cart", "pen"]],
+    "check out": [["pop", "cart"], ["set", "order", 7]],
+    "flash a message": [["append", "messages", "saved"]],
+    "show messages": [["pop", "messages"]],
+    "choose a theme": [["set", "theme", "dark"]],
+    "dismiss a hint": [["set", "hint", False]],
+    "follow next": [["set", "next", None]],
+    "begin OAuth": [["set", "state", "new"]],
+    "become admin": [["grant", "admin"]],
+}
+LOGINS: dict[str, Steps] = {
+    "OAuth callback": [["pop", "state"], *_DROP_RIGHTS, ["set", "user", "bob"]],
+    "login": [["renew"], *_DROP_RIGHTS, ["set", "user", "bob"]],
+    "login after clear": [["clear"], ["set", "user", "eve"]],
+}
+LOGOUTS: dict[str, Steps] = {
+    "logout": [["end"]],
+    "logout by removal": [["pop", "user"], *_DROP_RIGHTS],
+    "logout with a message": [["clear"], ["append", "messages", "bye"]],
+}
+VIEWS = (
+    ORDINARY
+    | LOGINS
+    | LOGOUTS
+    | {"second factor": [["grant", "verified"]], "change password": [["renew"]]}
+)
+VISITOR: Fields = {"cart": ["book"], "messages": ["hi"], "hint": True, "next": "/", "state": "old"}
+
+
+class Answer(NamedTuple):
+    status: int
+    set_cookie: list[str]
+
+
+class Site(Protocol):
+    renews_by_copy: bool
+    """A new ID begins an empty session, into which the view copies the fields that it has read."""
+
+    async def begin(
+        self, cookie: str, steps: Steps
+    ) -> tuple[Fields, Callable[[], Awaitable[Answer]]]:
+        """Return the fields that the view has read, and a function that lets it finish."""
+
+
+def carry_out(steps: Steps, session: Any, **calls: Callable[[], object]) -> None:
+    """`calls` has the functions of the framework for "renew", "clear" and "end"."""
+    for step in steps:
+        match step:
+            case ["set", name, value]:
+                session[name] = value
+            case ["pop", name]:
+                session.pop(name, None)
+            case ["append", name, value]:
+                session[name] = [*session.get(name, []), value]
+            case ["grant", name]:
+                if "user" in session:
+                    session[name] = session["user"]
+            case [call]:
+                calls[call]()
+
+
+@dataclass
+class Request:
+    name: str
+    seen: Fields = field(default_factory=dict)
+    missed: list[Request] = field(default_factory=list)
+    """The requests that ended while this one was running."""
+    answer: Answer = field(default_factory=lambda: Answer(0, []))
+
+    @property
+    def own(self) -> Fields:
+        own = dict(self.seen)
+        carry_out(VIEWS[self.name], own, renew=lambda: None, clear=own.clear, end=own.clear)
+        return own
+
+    @property
+    def changes(self) -> Fields:
+        """The value of a removed field is `...`."""
+        own = dict.fromkeys(self.seen, ...) | self.own
+        return {name: value for name, value in own.items() if value != self.seen.get(name, ...)}
+
+
+class Browser:
+    def __init__(self, site: Site) -> None:
+        self._site, self.cookie = site, ""
+
+    def receive(self, answer: Answer) -> None:
+        for header in answer.set_cookie:
+            [cookie] = SimpleCookie(header).values()
+            self.cookie = f"{cookie.key}={cookie.value}" if cookie.value else ""
+
+    async def get(self, steps: Steps) -> Fields:
+        seen, finish = await self._site.begin(self.cookie, steps)
+        self.receive(await finish())
+        return seen
+
+    async def overlap(self, names: list[str], order: list[int]) -> list[Request]:
+        """Each number is twice in `order`: its request reads, and later it ends."""
+        cookie, running, ended = self.cookie, {}, list[Request]()
+        for number in order:
+            if number not in running:
+                seen, finish = await self._site.begin(cookie, VIEWS[names[number]])
+                running[number] = Request(names[number], seen), finish, len(ended)
+                continue
+            request, finish, ended_before = running[number]
+            request.answer, request.missed = await finish(), ended[ended_before:]
+            self.receive(request.answer)
+            ended.append(request)
+        return ended
+
+
+def _pairs() -> Iterator[tuple[list[str], list[int]]]:
+    for first, second in product(VIEWS, repeat=2):
+        yield [first, second], [0, 1, 0, 1]
+        if first not in ORDINARY:  # The cookie of the second request may be outdated.
+            yield [first, second], [0, 0, 1, 1]
+
+
+def _triples(count: int) -> Iterator[tuple[list[str], list[int]]]:
+    random = Random(1)
+    for _ in range(count):
+        names = random.choices(list(VIEWS), k=3)
+        # A request whose session had ended before it arrived is that of a new visitor.
+        if LOGOUTS.keys() & names and LOGINS.keys() & names:
+            yield names, [0, 1, 2, 0, 1, 2]
+        else:
+            yield names, random.sample([0, 1, 2] * 2, 6)
+
+
+async def check_model(site: Site, user: str | None) -> None:
+    """Overlap all pairs and random triples of requests, in a session with this user."""
+    before = VISITOR | ({"user": user} if user else {})
+    failures = []
+    for names, order in [*_pairs(), *_triples(100)]:
+        if user is None and not LOGINS.keys() & names:
+            continue  # A visitor differs from a user only beside a login.
+        browser = Browser(site)
+        await browser.get([["set", name, value] for name, value in before.items()])
+        requests = await browser.overlap(names, order)
+        after = await browser.get([])
+        if faults := list(_faults(site, before, requests, after)):
+            failures.append(f"{faults}: {names} in the order {order} left {after}")
+    assert not failures, "\n".join(failures)
+
+
+def _faults(site: Site, before: Fields, requests: list[Request], after: Fields) -> Iterator[str]:
+    user = after.get("user")
+    if user not in _allowed_users(before, requests):
+        yield "wrong user"
+    if user is not None and any(after.get(name, user) != user for name in RIGHTS):
+        yield "right of another user"
+    expected = _expected_fields(site, before, requests)
+    if any(after.get(name, ...) != value for name, value in expected.items()):
+        yield "lost change"
+    # Django answers 400 if it cannot save a session.
+    statuses = {200} if all(one.name in ORDINARY for one in requests) else {200, 400}
+    if any(one.answer.status not in statuses for one in requests):
+        yield "error"
+    first, second, *others = requests
+    is_overtaken = second.missed and first.changes.keys() & LOGIN_FIELDS
+    if is_overtaken and second.name in ORDINARY and second.changes and not others:
+        if second.answer.set_cookie:
+            yield "cookie of an overtaken request"
+        if after != first.own:
+            yield "change of an overtaken request"
+
+
+def _expected_fields(site: Site, before: Fields, requests: list[Request]) -> Fields:
+    """All changes apply in order, unless a user leaves or a login comes first."""
+    *earlier, last = requests
+    leaves = last.name in LOGINS and "user" in before
+    clears = any(step in (["clear"], ["end"]) for step in VIEWS[last.name])
+    copies = site.renews_by_copy and ["renew"] in VIEWS[last.name]
+    if leaves or clears or copies or any(one.name not in ORDINARY for one in earlier):
+        return {}
+    expected = dict(before)
+    for request in requests:
+        expected |= request.changes
+    return expected
+
+
+def _allowed_users(before: Fields, requests: list[Request]) -> set[str | None]:
+    users = {before.get("user")}
+    for request in requests:
+        seen, own = request.seen.get("user"), request.own.get("user")
+        if request.name in LOGINS and own == seen:
+            continue  # It has changed no user, so it is an ordinary request.
+        if request.name in LOGINS:
+            users = {own}
+        elif request.name in LOGOUTS and seen is not None:
+            users = {None} | (users - {seen})  # A later login under a new ID may stay.
+        elif request.name in LOGOUTS and before.get("user") in users:
+            users |= {None}  # Its cookie is outdated, but may belong to the same login.
+    return users
