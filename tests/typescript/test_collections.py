@@ -302,7 +302,7 @@ async def test_the_ttls_and_the_list_of_a_collection(example: Path, node: Secure
         assert len((await ts(f"{theirs}.list()"))["entries"]) == len(ours)
 
 
-async def test_a_search_without_a_limit_is_complete_or_throws(
+async def test_a_search_without_a_limit_is_complete(
     example: Path, node: SecuredNode
 ) -> None:
     async with both(example, node) as (kv, ts):
@@ -314,8 +314,7 @@ async def test_a_search_without_a_limit_is_complete_or_throws(
             assert await ts(f"(await {search}).entries.length") == 101
         await ours.put_many({n: {"tags": ["a"], "text": "a" * 2**20} for n in range(4)})
         for search in searches:
-            with pytest.raises(Thrown, match="pass a limit"):
-                await ts(search)
+            assert await ts(f"(await {search}).entries.length") == 101
 
 
 async def test_no_write_bypasses_the_indexes(example: Path, node: SecuredNode) -> None:
