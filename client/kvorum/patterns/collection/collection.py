@@ -543,9 +543,9 @@ class Collection(Generic[T]):
             return
         # Hashes in arrays need 8 bytes for each record, and a set of the keys would need over 100.
         seen, first = defaultdict[int, "array[int]"](partial(array, "q")), None
-        pages = self._index_pages(index, bounds, UpTo(check_limit(page_size)), reverse=reverse)
-        async with aclosing(pages):
-            async for revision, entries in pages:
+        found = self._index_pages(index, bounds, UpTo(check_limit(page_size)), reverse=reverse)
+        async with aclosing(found):
+            async for revision, entries in found:
                 first = revision if first is None else first
                 for entry in entries:
                     codes = seen[(code := hash(entry.key)) & 0xFFFF]
