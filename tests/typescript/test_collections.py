@@ -302,9 +302,7 @@ async def test_the_ttls_and_the_list_of_a_collection(example: Path, node: Secure
         assert len((await ts(f"{theirs}.list()"))["entries"]) == len(ours)
 
 
-async def test_a_search_without_a_limit_is_complete(
-    example: Path, node: SecuredNode
-) -> None:
+async def test_a_search_without_a_limit_is_complete(example: Path, node: SecuredNode) -> None:
     async with both(example, node) as (kv, ts):
         ours = Collection(kv, "a", indexes={"tag": Index("tags", type=str)})
         await ours.put_many({n: {"tags": ["a", "b"]} for n in range(101)})
