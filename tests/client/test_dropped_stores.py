@@ -157,7 +157,7 @@ async def test_work_under_way_keeps_its_store_open(tmp_path: Path, user: str) ->
         elif user == "watch":
             watch = kv.watch("a", since=0)
             del kv
-            done.set_result((await anext(watch)).entry.value)  # type: ignore[union-attr]
+            done.set_result((await anext(watch)).entry.value)  # type: ignore[union-attr]  # a put
         else:
             call = kv.put("b", 1)
             del kv

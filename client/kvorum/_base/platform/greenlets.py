@@ -24,7 +24,8 @@ _SIGNAL_SECONDS: Final = 1.0
 
 def active_gevent() -> Any:
     """Return the module `gevent` if it has patched the standard library, and otherwise None."""
-    monkey = sys.modules.get("gevent.monkey")
+    if (monkey := sys.modules.get("gevent.monkey")) is None:
+        return None
     is_patched = getattr(monkey, "is_module_patched", None)  # absent while it is being imported
     if is_patched is not None and (is_patched("socket") or is_patched("threading")):
         return sys.modules["gevent"]

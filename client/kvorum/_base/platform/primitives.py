@@ -7,7 +7,6 @@ are written in C, and the exception of a signal handler cannot leave them in an 
 A wait of this module blocks the whole thread, with all its greenlets.
 """
 
-import sys
 from _queue import Empty, SimpleQueue
 from _thread import LockType, RLock
 from asyncio import AbstractEventLoop, get_running_loop
@@ -32,7 +31,7 @@ __all__ = [
 
 def caller_may_block() -> bool:
     """Return False if callers share their thread, because they are greenlets."""
-    return "gevent.monkey" not in sys.modules or active_gevent() is None
+    return active_gevent() is None
 
 
 def running_loop() -> AbstractEventLoop | None:
