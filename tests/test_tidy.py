@@ -334,8 +334,10 @@ _ALWAYS_IN_THE_LOOP = (
     "batch.py:_send_when_there_is_room",
     "batch.py:_write_and_report",
     "cache/computations.py:_refresh",
+    "cache/computations.py:_run_in",
     "cache/computations.py:in_background",
     "cache/writer.py:await_release",
+    "cache/writer.py:renew",
     "election.py:_pause",
     # Objects that belong to an event loop.
     "flags/local_copy.py",

@@ -407,7 +407,7 @@ class Cache(Generic[T]):
     ) -> T | Declined:
         """The result of `get_or_compute` if this process has the records of a hit."""
         # An iterator would be empty when `get_or_compute` reads it again.
-        if callable(fn) and not isinstance(tags, Iterator):
+        if callable(fn) and (tags.__class__ is tuple or not isinstance(tags, Iterator)):
             plan = self._plan(key, tags, ttl, stale, type)
             if (seen := self._reader.peek(plan.key, plan, timeout)) is not None and seen.is_fresh:
                 value: T = self._computations.hit(seen)

@@ -24,6 +24,12 @@ _SHORT_CHARACTERS: Final = 100
 _DAMAGE: Final = (ValueError, TypeError, AttributeError, OverflowError, RecursionError)
 
 
+@lru_cache(maxsize=256)
+def record_key(cache: str, kind: str, text: str) -> str:
+    """A call needs the keys of its records several times, and escaping them is slow."""
+    return keys.below(f"cache:{cache}:{kind}:", text)
+
+
 class Place(NamedTuple):
     """A namespace of the store, and the argument of `KV.partition` in hexadecimal, if any."""
 
@@ -41,7 +47,7 @@ class Tag(NamedTuple):
 
     @property
     def key(self) -> str:
-        return keys.below(f"cache:{self.cache}:t:", self.text)
+        return record_key(self.cache, "t", self.text)
 
     @property
     def name(self) -> Name:
@@ -142,6 +148,8 @@ _decode_large: Final = lru_cache(maxsize=8)(_decode)
 
 def check_tags(tags: Iterable[Id]) -> tuple[str, ...]:
     """Return each tag once. Raise `InvalidArgument` if `tags` is not an iterable of ids."""
+    if type(tags) is tuple and not tags:
+        return ()
     if isinstance(tags, str | bytes) or not isinstance(tags, Iterable):
         raise InvalidArgument(f"tags must be a list: pass [{tags!r}], not {tags!r}")
     return tuple(dict.fromkeys(map(_shortened, tags)))

@@ -19,7 +19,7 @@ from kvorum.errors import NamespaceNotFound, PermissionDenied
 from kvorum.kv import KV
 from kvorum.model import AtomicResult
 from kvorum.patterns.cache.groups import by_place, concurrently, groups_of
-from kvorum.patterns.cache.metadata import FORMAT, Metadata, Name, Tag, metadata_of
+from kvorum.patterns.cache.metadata import FORMAT, Metadata, Name, Tag, metadata_of, record_key
 from kvorum.patterns.cache.records import (
     MIN_TAG_SECONDS,
     REMEMBERED_KEYS,
@@ -101,23 +101,25 @@ class Reader:
     def _examine(self, key: str, plan: Plan | None, found: _Found) -> Lookup | Sequence[Name]:
         """Judge the entry of a key. If `found` lacks records for this, return all needed names."""
         records, slot = self._records, Slot(key)
-        entry, metadata = self._with_metadata(found[records.entry_key(slot)])
+        entry, metadata = self._with_metadata(found[record_key(records.name, "e", key)])
         needed: Sequence[Name] = ()
-        if entry and plan and plan.call and metadata.call and not _suits(metadata, plan):
+        suits = plan is None or _suits(metadata, plan)
+        if not suits and entry and plan and plan.call and metadata.call:
             slot = plan.variant(_origin(entry, metadata))
             needed = (variant := records.entry_key(slot),)
             if variant not in found:
                 return needed
             entry, metadata = self._with_metadata(found[variant])
-        if entry is None or metadata is _NO_ENTRY or (plan and not _suits(metadata, plan)):
+            suits = _suits(metadata, plan)
+        if entry is None or metadata is _NO_ENTRY or not suits:
             return Lookup(found, slot, entry, metadata, needed)
-        needed = (*needed, *metadata.names)
+        needed = (*needed, *metadata.names) if needed else metadata.names
         if metadata.turns_stale:
             needed = (*needed, records.fresh_key(slot, is_appended=metadata.appended_bytes > 0))
-        if not all(map(found.__contains__, needed)):
+        if needed and not all(map(found.__contains__, needed)):
             return needed
         seen = Lookup(found, slot, entry, metadata, needed)
-        for tag, name in zip(metadata.captured, metadata.names, strict=True):
+        for tag, name in zip(metadata.captured, metadata.names, strict=True) if needed else ():
             if not self._is_current(entry, metadata, tag, found[name]):
                 return seen
         end = len(entry.value) - metadata.appended_bytes
@@ -166,7 +168,8 @@ class Reader:
         lookups: dict[str, Lookup] = {}
 
         async def read_group(group: Sequence[str]) -> None:
-            found, result = await self._get({n for key in group for n in pending[key]}, deadline)
+            names = {name for key in group for name in pending[key]}
+            found, result = await self._get(names, deadline)
             for key in group:
                 seen = self._examine(key, plan, found)
                 if not isinstance(seen, Lookup):
@@ -180,7 +183,11 @@ class Reader:
 
         deadline = Deadline.of(self._records.kv, timeout)
         while pending:
-            await concurrently(read_group, groups_of(pending, limits.MAX_TRANSACTION_OPERATIONS))
+            if len(pending) == 1:
+                await read_group(list(pending))
+            else:
+                groups = groups_of(pending, limits.MAX_TRANSACTION_OPERATIONS)
+                await concurrently(read_group, groups)
             if pending and plan is not None:
                 # Within `together`, the later functions have run during the first round trip.
                 deadline = Deadline.of(self._records.kv, timeout)
@@ -188,11 +195,11 @@ class Reader:
 
     def _guess(self, key: str, plan: Plan | None) -> set[Name]:
         """The records for the first round trip. A likely hit is a plain get, which is cheaper."""
-        slot, call = Slot(key), (key, plan and plan.call)
+        call = key, plan and plan.call
         others = self._remembered.get(call) or self._remembered_large.get(call, ())
-        names = {self._records.entry_key(slot), *others}
+        names = {record_key(self._records.name, "e", key), *others}
         if plan and (plan.tags or not ((left := self._lifetimes.get(key)) and left.seconds_left)):
-            names.update(self._for_computing(slot, plan))
+            names.update(self._for_computing(Slot(key), plan))
         return names
 
     def _for_computing(self, slot: Slot, plan: Plan) -> list[str]:
@@ -224,28 +231,32 @@ class Reader:
             )
             return {name: entry}, None
         found: _Found = {}
+        if len(names) <= limits.MAX_TRANSACTION_OPERATIONS and Tag not in map(type, names):
+            return found, await self._get_into(found, records.kv, list(names), deadline)
         results: list[AtomicResult] = []
-
-        async def get(kv: KV, part: Sequence[Name]) -> AtomicResult:
-            reading = kv.atomic()
-            for name in part:
-                reading.get(name if isinstance(name, str) else name.key, type="bytes")
-            result = await reading.commit(consistency=consistency, timeout=deadline.left())
-            found.update(zip(part, result.results, strict=True))
-            return result
 
         async def get_part(part: Sequence[Name]) -> None:
             if isinstance(first := part[0], str):
-                results.append(await get(records.kv, part))
+                results.append(await self._get_into(found, records.kv, part, deadline))
                 return
             try:
-                await get(records.store(first.place), part)
+                await self._get_into(found, records.store(first.place), part, deadline)
             except NamespaceNotFound, PermissionDenied:
                 records.lose(first.place)
                 found.update(dict.fromkeys(part, _UNREADABLE))
 
         await concurrently(get_part, by_place(names, limits.MAX_TRANSACTION_OPERATIONS))
         return found, min(results, key=lambda result: result.revision)
+
+    async def _get_into(
+        self, found: _Found, kv: KV, names: Sequence[Name], deadline: Deadline
+    ) -> AtomicResult:
+        reading = kv.atomic()
+        for name in names:
+            reading.get(name if isinstance(name, str) else name.key, type="bytes")
+        result = await reading.commit(consistency=self._consistency, timeout=deadline.left())
+        found.update(zip(names, result.results, strict=True))
+        return result
 
     def _learn(self, seen: Lookup, plan: Plan | None, result: AtomicResult | None) -> None:
         """Prepare the next read of the key."""
@@ -314,7 +325,10 @@ class Reader:
     ) -> Lookup | list[str] | None:
         """Add local records to `found`. Return the missing keys, or None if copies cannot help."""
         records, near = self._records, self._records.near
-        seen: Lookup | Sequence[Name] = (records.entry_key(Slot(key)),)
+        first = [record_key(records.name, "e", key)]
+        if plan and plan.tags and near is None:  # The entry has them, or it is a miss.
+            first += [tag.key for tag in plan.tags]
+        seen: Lookup | Sequence[Name] = first
         while not isinstance(seen, Lookup):
             missing = []
             for name in seen:
@@ -349,7 +363,9 @@ def revision_of(record: Entry[Any] | None) -> int:
 
 def _suits(metadata: Metadata, plan: Plan) -> bool:
     """Whether the entry can replace the computation of this caller."""
-    if metadata.format < FORMAT or not all(map(metadata.captured.__contains__, plan.tags)):
+    if metadata.format < FORMAT:
+        return False
+    if plan.tags and not all(map(metadata.captured.__contains__, plan.tags)):
         return False
     return plan.call is None or metadata.call in (None, plan.call)
 

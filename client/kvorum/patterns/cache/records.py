@@ -43,12 +43,11 @@ from datetime import datetime
 from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
-from kvorum import keys
 from kvorum.codecs import Codec
 from kvorum.durations import to_seconds
 from kvorum.entry import Entry
 from kvorum.kv import KV
-from kvorum.patterns.cache.metadata import Place, Tag, check_tags
+from kvorum.patterns.cache.metadata import Place, Tag, check_tags, record_key
 from kvorum.patterns.near_cache import NearCache
 from kvorum.patterns.shared.arguments import Id, check_id
 from kvorum.patterns.shared.single_flight import note_inputs, running_flight
@@ -144,7 +143,7 @@ class Records:
     def _key(self, kind: str, slot: Slot) -> str:
         if slot.variant:
             return self.variants_prefix(slot.key, kind) + slot.variant
-        return keys.below(f"{self.prefix}{kind}:", slot.key)
+        return record_key(self.name, kind, slot.key)
 
     def store(self, place: Place | None) -> KV:
         """The store with the tags of a place."""
@@ -164,7 +163,7 @@ class Records:
             self._stores.pop(place, None)
 
     def tags(self, given: Iterable[Id]) -> tuple[Tag, ...]:
-        return tuple(Tag(self.name, text) for text in check_tags(given))
+        return tuple([Tag(self.name, text) for text in check_tags(given)])
 
     def tag_seconds(self) -> float:
         """The TTL of the record of a tag. With eviction, no entry relies on a minimum."""
