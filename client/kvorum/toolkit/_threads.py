@@ -100,11 +100,12 @@ def iterate_ahead(kv: SyncKV, items: AsyncIterator[T]) -> Iterator[T]:
                 return True
         return False
 
+    def start(batch: Batch[T]) -> asyncio.Task[bool]:
+        return asyncio.create_task(fill(batch))
+
     async def batches() -> AsyncIterator[list[T]]:
         try:
-            async with aclosing(
-                in_batches(lambda batch: asyncio.create_task(fill(batch)))
-            ) as found:
+            async with aclosing(in_batches(start)) as found:
                 async for batch in found:
                     yield batch
         finally:

@@ -182,6 +182,8 @@ class _Backend(CheckedBackend):
 class _Feed:
     """For its streams, it has the attributes and methods of a `Watcher`."""
 
+    quiet = 0, 0
+
     def __init__(
         self,
         program: NearProgram,
@@ -209,7 +211,8 @@ class _Feed:
             self._begun = self._request.after_revision = reply.get.revision
         return self._begun
 
-    async def next(self) -> Changes | Progress:
+    async def next(self, *, progress: bool) -> Changes | Progress:
+        del progress  # This feed returns each report.
         while not self._heard:
             try:
                 await self._receive()

@@ -150,6 +150,9 @@ class NodeLoop:
         self._ready.append(handle)
         return handle
 
+    def call_soon_threadsafe(self, *_: Any, **__: Any) -> None:
+        """Only finalizers call this. It does nothing, so that no run depends on the collector."""
+
     def call_later(
         self,
         delay: float,
