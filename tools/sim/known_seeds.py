@@ -58,6 +58,7 @@ KNOWN_SEEDS: Final = {
     "install-what-is-older": 259,
     "install-without-clients": 10,
     "join-the-sent-request": 0,
+    "keep-an-expired-stream": 13,
     "keep-a-copy-after-a-write": 151,
     "keep-an-overtaken-read": 250,
     "keep-the-databases": 14,

@@ -14,11 +14,11 @@ import grpc.aio
 import pytest
 
 import kvorum
-from kvorum import KV
+from kvorum import KV, FeatureUnavailable
 from kvorum._tools.admin.cluster import ClusterAdmin
 from kvorum._tools.local_cluster.cluster import LocalCluster
 from kvorum._tools.local_cluster.rolling_restart import wait_until_ready
-from kvorum.patterns import RateLimiter
+from kvorum.patterns import RateLimiter, Stream
 from kvorum_node.bootstrap.joining import CannotJoin, first_identity
 from kvorum_node.config import NodeConfig
 from kvorumpb.v1.kv_pb2 import PutRequest
@@ -174,6 +174,7 @@ async def test_calls_and_rate_limits_outlast_an_upgrade(
     async with kvorum.open(cluster.target, timeout=DEADLINE_SECONDS) as kv:
         await kv.namespaces.create("cache", quota=1 << 30, evict=True)
         await kv.namespaces.create("parts", partitions=3)
+        chat = Stream(kv, "chat")
         daily = RateLimiter(kv, "api", limit=3, window=86400)
         async with (
             under_load(kv, cluster, old_python),
@@ -190,6 +191,11 @@ async def test_calls_and_rate_limits_outlast_an_upgrade(
                     .commit()
                 )
                 await update(cluster, name, leader=leader)
+                if name == second:  # A new node leads, and an old one would stop at an append.
+                    with pytest.raises(FeatureUnavailable, match=f"{last} needs an update"):
+                        await chat.append(1)
+        await chat.append(1)
+        await Stream(kv.namespace("parts"), "chat").append(1)
         assert await RateLimiter(kv, "api", limit=3, window=0.001).check("ann")
         assert not await daily.check("ann")
 
@@ -281,3 +287,10 @@ with kvorum.open_sync(sys.argv[1]) as kv:
             python, "-c", program, tmp_path / "store", stdout=PIPE
         )
         assert int((await process.communicate())[0]) == runs
+
+    async with kvorum.open(tmp_path / "store") as kv:  # It would leave the entries of a stream.
+        await Stream(kv, "chat", ttl=60).append(1)
+    process = await asyncio.create_subprocess_exec(
+        old_python, "-c", program, tmp_path / "store", stderr=PIPE
+    )
+    assert b"the data has feature level 9" in (await process.communicate())[1]
