@@ -339,6 +339,7 @@ _ALWAYS_IN_THE_LOOP = (
     "cache/writer.py:await_release",
     "cache/writer.py:renew",
     "election.py:_pause",
+    "stream/writer.py:_send",
     # Objects that belong to an event loop.
     "flags/local_copy.py",
     "near_cache/updater.py",
