@@ -208,7 +208,7 @@ class ClusterFeed(Feed):
         elif self._is_confirmed:
             self.fail(self._without_history(_GONE_BACK))
         else:
-            message = f"revision {self.position} is not there yet; the newest is {newest}"
+            message = f"revision {self.position} is not there yet; the newest here is {newest}"
             self.fail(FutureRevision(message, revision=self.position, newest_revision=newest))
 
     def end_if_outdated(self) -> bool:
