@@ -7,6 +7,7 @@ import pytest
 
 from kvorum.patterns import Queue
 from tests.support.client.job_vectors import check_job
+from tests.support.client.jobs import finish, take
 from tests.support.node.secured import SecuredNode
 from tests.support.sources import ROOT
 from tests.support.typescript import Thrown, both
@@ -90,3 +91,22 @@ async def test_keys_and_cancel(example: Path, node: SecuredNode) -> None:
         }.items():
             with pytest.raises(Thrown, match=error):
                 await ts(f"{MAILS}.{call}")
+
+
+async def test_debounce(example: Path, node: SecuredNode) -> None:
+    async with both(example, node) as (kv, ts):
+        queue = Queue(kv, "{mails}")
+        assert await ts(f"{MAILS}.putNew('a', {{key: 'k'}})")
+        assert await ts(f"{MAILS}.putNew('b', {{key: 'k'}}).then(String)") == "undefined"
+        await ts(
+            f"Promise.all([1, 2, 3].map((n) => {MAILS}.debounce(n, {{key: 'k', delayMs: 9e6}})))"
+        )
+        await ts(f"{MAILS}.debounce('c', {{key: 'k', delayMs: 0}})")
+        async with await take(queue) as job:
+            for value in "de":
+                last = await ts(f"{MAILS}.debounce(value, {{key: 'k', delayMs: 1}})", value=value)
+            record = await kv.get(f"queue:{{mails}}:job:{last}")
+            assert record is not None
+            assert (job.value, json.loads(record.metadata)["follows"]) == ("c", job.id)
+        assert await finish(queue, 1) == ["e"]
+        assert not await kv.list("queue:")

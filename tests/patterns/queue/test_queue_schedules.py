@@ -136,12 +136,33 @@ async def test_a_worker_plans_the_next_run_of_a_cron_job(memory: KV) -> None:
         ({"cron": "0 0 */20 * 1#5"}, "no day matches"),
         ({"cron": "@daily", "timezone": "europe/berlin"}, "does not know the time zone"),
         ({"cron": "@daily", "timezone": "../Europe"}, "does not know the time zone"),
+        ({"cron": "*/90 * * * *"}, "step above 60 for the minute.*every="),
+        ({"cron": "0 1,0-23/36 * * *"}, "step above 24 for the hour"),
         ({"cron": "@daily", "timezone": timezone(timedelta(hours=1))}, "must be a name"),
     ],
 )
 async def test_wrong_schedules_are_refused(memory: KV, options: Any, message: str) -> None:
     with pytest.raises(InvalidArgument, match=message):
         await Queue(memory, "q").schedule("k", 1, **options)
+
+
+@pytest.mark.parametrize(
+    ("days", "stored"), [("SAT-SUN", "SAT-7"), ("1,5-0", "1,5-7"), ("SUN-SUN", "SUN-SUN")]
+)
+async def test_a_range_of_days_can_end_with_sunday(memory: KV, days: str, stored: str) -> None:
+    await (queue := Queue(memory, "q")).schedule("k", 1, cron=f"*/60 9 * * {days}")
+    assert [job.schedule for job in await queue.schedules()] == [f"*/60 9 * * {stored} (UTC)"]
+
+
+async def test_a_stored_schedule_with_a_long_step_still_runs(memory: KV) -> None:
+    await (queue := Queue(memory, "q")).schedule("k", 1, cron="*/60 0 1 1 *")
+    for entry in await memory.list("queue:q:", type="bytes"):
+        if entry.metadata:
+            notes = entry.metadata.replace(b"*/60", b"*/90")
+            await memory.put(entry.key, entry.value, metadata=notes, type="bytes")
+    await skip_delay(memory)
+    assert await finish(queue, 1) == [1]
+    assert [job.schedule for job in await queue.schedules()] == ["*/90 0 1 1 * (UTC)"]
 
 
 async def test_a_machine_without_time_zones_leaves_the_job_to_others(

@@ -14,6 +14,7 @@ Modules:
     reports.py         what a queue reports about its jobs
     listing.py         finds the queues of a store, and the jobs in a state
     dead_jobs.py       retries and deletes dead jobs
+    debouncing.py      replaces the job that has a key
     damage.py          turns records that are written wrongly into dead jobs
     layout.py          the keys in the store, and the order of the jobs
     records.py         writes and deletes a job

@@ -3,7 +3,8 @@
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
-from datetime import UTC, datetime, tzinfo
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta, tzinfo
 from functools import partial
 from types import EllipsisType
 from typing import Any, Generic, Literal, TypeVar, overload
@@ -21,6 +22,7 @@ from kvorum.errors import (
 from kvorum.kv import KV
 from kvorum.patterns.queue.consumer import Consumer
 from kvorum.patterns.queue.dead_jobs import OnJobs, delete_all, retry_all, revive
+from kvorum.patterns.queue.debouncing import supersede
 from kvorum.patterns.queue.job import Job, Outcome, job_of
 from kvorum.patterns.queue.layout import (
     Area,
@@ -42,6 +44,7 @@ from kvorum.patterns.queue.records import (
     key_in_use,
     locate,
     new_id,
+    refuse_schedule,
     require_revision,
     write_job,
 )
@@ -139,6 +142,34 @@ class Queue(Generic[T]):
         the ID is that of the other job. But a running job that puts its own key passes the key on
         to the new job, unless it is a scheduled job.
         """
+        return (await self._put(value, delay, at, priority, key, timeout=timeout))[0]
+
+    async def put_new(
+        self,
+        value: T,
+        *,
+        key: Id,
+        delay: Duration | None = None,
+        at: datetime | None = None,
+        priority: int = 0,
+        timeout: float | None = None,
+    ) -> str | None:
+        """Like `put`, but return None if nothing was added, because another job has the `key`."""
+        key = check_id("key", key)
+        job, is_added = await self._put(value, delay, at, priority, key, timeout=timeout)
+        return job if is_added else None
+
+    async def _put(
+        self,
+        value: T,
+        delay: Duration | None,
+        at: datetime | None,
+        priority: int,
+        key: Id | None,
+        *,
+        timeout: float | None,
+    ) -> tuple[str, bool]:
+        """Return the ID of the job, and whether it was added."""
         deadline = Deadline.of(self._kv, timeout)
         while True:
             atomic = self._kv.atomic()
@@ -150,7 +181,8 @@ class Queue(Generic[T]):
                 await enter_event_loop()
                 if is_caller(job) and await free_key(self._kv, error.owner, deadline):
                     continue
-            return job
+                return job, False
+            return job, True
 
     def put_to(
         self,
@@ -168,6 +200,14 @@ class Queue(Generic[T]):
         it finishes this job (`Job.finish`).
         """
         check_partition_of_writes(self._kv, check_writes(atomic))
+        job, wait = self._new_job(value, delay, at, priority, key)
+        write_job(atomic, self._keys, job, delay=wait)
+        return job.place.job
+
+    def _new_job(
+        self, value: T, delay: Duration | None, at: datetime | None, priority: int, key: Id | None
+    ) -> tuple[JobRecord, timedelta | None]:
+        """Check the arguments of `put`. Return the job and its delay."""
         check_type("priority", priority, int, "an int")
         key = None if key is None else check_key(check_id("key", key))
         time = distinct(datetime.now(UTC) + moved_time(self._kv).ahead())
@@ -176,8 +216,30 @@ class Queue(Generic[T]):
         area: Area = "ready" if wait is None else "later"
         place = JobPlace(area, urgency(priority), keys.time(time), 0, new_id())
         data = encode_value(value, self._codec, self._keys.jobs + place.job)
-        write_job(atomic, self._keys, JobRecord(data, place, key), delay=wait)
-        return place.job
+        return JobRecord(data, place, key), wait
+
+    async def debounce(
+        self, value: T, *, key: Id, delay: Duration, priority: int = 0, timeout: float | None = None
+    ) -> str:
+        """Add a job in place of the waiting one with this `key`, and return the new ID.
+
+        The `delay` begins again with each call. If the job with the key is running, the new job
+        begins after that one is finished or dead. So a job always begins after the last call.
+
+        Raises `InvalidArgument` if the job with the key has a schedule.
+        """
+        key, deadline = check_key(check_id("key", key)), Deadline.of(self._kv, timeout)
+        while True:
+            job, wait = self._new_job(value, delay, None, priority, key)
+            with suppress(Conflict, UniqueViolation):  # Another process was faster.
+                atomic = self._kv.atomic()
+                if entry := await self._find(None, key, deadline):
+                    follows = await supersede(self._kv, self._keys, atomic, entry, deadline)
+                    job = replace(job, follows=follows)
+                write_job(atomic, self._keys, job, delay=wait)
+                await atomic.commit(timeout=deadline.left())
+                return job.place.job
+            await deadline.back_off()
 
     async def schedule(
         self,
@@ -393,11 +455,7 @@ class Queue(Generic[T]):
         deadline = Deadline.of(self._kv, timeout)
         while entry := await self._find(id, key, deadline):
             require_revision(entry, revision)
-            if (record := JobRecord.read(entry)).schedule is not None:
-                raise InvalidArgument(
-                    f"the job {record.place.job} has a schedule: use unschedule with its key"
-                    f" {record.key!r}"
-                )
+            refuse_schedule(JobRecord.read(entry))
             with suppress(Conflict):
                 found = await locate(self._kv, self._keys, entry, deadline.left())
                 if found.place is None:

@@ -59,6 +59,8 @@ class JobRecord:
     """How many attempts in a row a full store has refused."""
     full_namespace: str | None = None
     """The namespace or partition whose quota has refused the last attempt."""
+    follows: str | None = None
+    """The ID of a job that must be finished or dead before this one begins (debouncing.py)."""
 
     @classmethod
     def read(cls, entry: Entry[bytes]) -> Self:
@@ -89,6 +91,7 @@ class JobRecord:
             notes.get("first_due"),
             notes.get("refusals", 0),
             notes.get("full_namespace"),
+            notes.get("follows"),
         )
 
     @property
@@ -130,6 +133,8 @@ class JobRecord:
                 pass
         if self.first_due is not None:
             notes["first_due"] = self.first_due
+        if self.follows is not None:
+            notes["follows"] = self.follows
         if self.refusals:
             notes.update(refusals=self.refusals, full_namespace=self.full_namespace)
         if self.errors:
@@ -150,7 +155,7 @@ def _check_note(name: str, value: Any) -> None:
     match name:
         case "cron" | "timezone":
             str.encode(value)
-        case "key" | "traceback" | "first_due" | "full_namespace" if value is not None:
+        case "key" | "traceback" | "first_due" | "full_namespace" | "follows" if value is not None:
             str.encode(value)
         case "errors":
             "".join(value).encode()
@@ -171,6 +176,13 @@ def check_key(key: object) -> str:
     except UnicodeEncodeError:
         raise InvalidArgument("the key of a job cannot contain a lone surrogate") from None
     return key
+
+
+def refuse_schedule(job: JobRecord) -> None:
+    if job.schedule is not None:
+        raise InvalidArgument(
+            f"the job {job.place.job} has a schedule: use unschedule with its key {job.key!r}"
+        )
 
 
 def require_revision(entry: Entry[bytes], revision: int | None) -> None:
@@ -267,11 +279,15 @@ async def free_key(kv: KV, record: str, deadline: Deadline) -> bool:
     job = JobRecord.read(entry)
     if job.schedule is not None:
         return False
-    # A running place has no copy that would have to change too.
-    freeing = kv.atomic().check(record, revision=entry.revision)
-    freeing.put(record, job.value, metadata=replace(job, key=None).metadata(), type="bytes")
+    drop_key(freeing := kv.atomic().check(record, revision=entry.revision), entry)
     await freeing.otherwise().commit(timeout=deadline.left())
     return True
+
+
+def drop_key(atomic: Atomic, entry: Entry[bytes]) -> None:
+    """Write a running job without its key. Its place has no copy that would have to change too."""
+    metadata = replace(JobRecord.read(entry), key=None).metadata()
+    atomic.put(entry.key, entry.value, metadata=metadata, type="bytes")
 
 
 def delete_job(atomic: Atomic, queue_keys: QueueKeys, entry: Entry[bytes]) -> None:

@@ -3,6 +3,7 @@
 Each process gets the same times from the same schedule, so any worker can plan the next run.
 """
 
+import re
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Final
@@ -14,6 +15,9 @@ from kvorum.patterns.shared.arguments import check_text
 
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 _FIELDS: Final = ("minute", "hour", "day of the month", "month", "day of the week")
+_MAX_STEPS: Final = (60, 24, 31, 12, 7)
+"""A step begins again in each hour, day, month, year or week, so it cannot be longer."""
+_UNTIL_SUNDAY: Final = re.compile(r"\b(MON|TUE|WED|THU|FRI|SAT|[1-6])-(?:SUN|0)\b", re.IGNORECASE)
 _MAX_CRON_CHARACTERS: Final = 1_000
 """An expression that lists every value of every field has fewer than 400."""
 _NICKNAMES: Final = {
@@ -104,8 +108,18 @@ def schedule_of(
         raise InvalidArgument(
             f"a cron expression has at most {_MAX_CRON_CHARACTERS:,} characters, not {len(cron):,}"
         )
-    schedule = Cron(" ".join(cron.split()), _zone_name(timezone))
+    fields = cron.split()
+    # Sunday is 0 and 7. Workers of all versions can follow a range that ends with 7.
+    fields[4:] = [_UNTIL_SUNDAY.sub(r"\1-7", field) for field in fields[4:]]
+    schedule = Cron(" ".join(fields), _zone_name(timezone))
     schedule.next_run(datetime.now(UTC))
+    # `next_run` does not check this, because stored schedules must keep running.
+    for field, name, longest in zip(fields, _FIELDS, _MAX_STEPS, strict=False):
+        if any(int(step) > longest for step in re.findall("/([0-9]+)", field)):
+            raise InvalidArgument(
+                f"the cron expression {cron!r} has a step above {longest} for the {name}, which"
+                " cron cannot count: pass an interval as every, such as every=timedelta(minutes=90)"
+            )
     return schedule
 
 

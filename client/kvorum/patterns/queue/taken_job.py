@@ -26,6 +26,7 @@ from kvorum.errors import (
 from kvorum.kv import KV
 from kvorum.model import AtomicResult
 from kvorum.patterns.queue.damage import bury_record
+from kvorum.patterns.queue.debouncing import is_unfinished, pause_after
 from kvorum.patterns.queue.failures import Failure
 from kvorum.patterns.queue.full_store import refusal_of
 from kvorum.patterns.queue.job_lease import JobLease
@@ -111,6 +112,7 @@ class TakenJob:
             if job is not None and job.schedule is not None:
                 replacement = await kv.get(queue_keys.replacements + place.job, type="bytes")
             refusal = None if job is None else await refusal_of(kv, job.full_namespace)
+            is_early = job is not None and await is_unfinished(kv, queue_keys, job.follows)
         except (asyncio.CancelledError, KvorumError) as failure:
             if result is not None or not isinstance(failure, KvorumError) or failure.maybe_applied:
                 await _release(kv, queue_keys, place, lease)
@@ -123,18 +125,21 @@ class TakenJob:
         taken = cls(kv, queue_keys, place, lease=lease, job=job, at=result.at)
         taken.refusal = refusal
         try:
-            return taken if await taken._can_begin(replacement) else None
+            return taken if await taken._can_begin(replacement, is_early=is_early) else None
         except (*DAMAGE, UniqueViolation) as cause:
             error = damaged(entry.key, f"its next run cannot be planned: {cause}")
             await bury_record(lease.leave(kv.atomic()), queue_keys, entry, place.job, error)
             return None
 
-    async def _can_begin(self, replacement: Entry[bytes] | None) -> bool:
+    async def _can_begin(self, replacement: Entry[bytes] | None, *, is_early: bool) -> bool:
         """Return whether the job can run now.
 
         A scheduled job is put back instead if it has a replacement, or if this machine cannot
-        compute its next run.
+        compute its next run. So is a job that `is_early`, because it follows an unfinished one.
         """
+        if is_early:
+            await self._put_back(self.job, pause_after(self.began - keys.parse_time(self.job.due)))
+            return False
         try:
             self._next_run(self.began)
             with suppress(DecodeError):  # `tidy_up` buries such a replacement.
@@ -209,9 +214,14 @@ class TakenJob:
         attempts = self.attempt if failure.counts else self._place.attempts
         if (next_run := self._next_run(self.began)) is not None and next_run <= due:
             job, due = replace(job, first_due=None), next_run
+        return await self._end_with_delay(job, due, attempts)
+
+    async def _end_with_delay(self, job: JobRecord, due: datetime, attempts: int) -> bool:
         try:
             return await self._end(lambda atomic: self._delay(atomic, job, due, attempts))
-        except UniqueViolation:  # The job has given its key to a job that it has put.
+        except UniqueViolation:  # The job has passed its key to a newer one.
+            if job.schedule is not None:
+                raise
             job = replace(job, key=None)
             return await self._end(lambda atomic: self._delay(atomic, job, due, attempts))
 
@@ -225,7 +235,7 @@ class TakenJob:
     async def _put_back(self, job: JobRecord, pause: timedelta) -> None:
         """Let the job wait again before it has begun. This attempt does not count."""
         job, due = replace(job, first_due=job.due), self._now() + pause
-        await self._end(lambda atomic: self._delay(atomic, job, due, self._place.attempts))
+        await self._end_with_delay(job, due, self._place.attempts)
 
     def _next_run(self, after: datetime) -> datetime | None:
         """Return the time of the next run, or None if the job has no schedule."""
@@ -257,7 +267,7 @@ class TakenJob:
             self._write_done(atomic, has_failed=True)
         place = replace(self._place, time=self._place.due, attempts=self.attempt, job=job)
         dead = replace(self.job.after(failure), place=place, key=None, schedule=None)
-        dead = replace(dead, first_due=self.job.due)
+        dead = replace(dead, first_due=self.job.due, follows=None)
         atomic.put(self._keys.jobs + job, dead.value, metadata=dead.metadata(), type="bytes")
         atomic.put(self._keys.dead + job, key, type="json")
 

@@ -196,6 +196,24 @@ class Queue(Generic[T]):
             start_here=True,
         )
 
+    def put_new(
+        self,
+        value: T,
+        *,
+        key: Id,
+        delay: Duration | None = None,
+        at: datetime | None = None,
+        priority: int = 0,
+        timeout: float | None = None,
+    ) -> str | None:
+        """Like `put`, but return None if nothing was added, because another job has the `key`."""
+        return self._kv.run(
+            lambda _: self._inner.put_new(
+                value, key=key, delay=delay, at=at, priority=priority, timeout=timeout
+            ),
+            start_here=True,
+        )
+
     def put_to(
         self,
         atomic: SyncAtomic | SyncTransaction,
@@ -213,6 +231,23 @@ class Queue(Generic[T]):
         """
         return self._inner.put_to(
             threads.same(atomic), value, delay=delay, at=at, priority=priority, key=key
+        )
+
+    def debounce(
+        self, value: T, *, key: Id, delay: Duration, priority: int = 0, timeout: float | None = None
+    ) -> str:
+        """Add a job in place of the waiting one with this `key`, and return the new ID.
+
+        The `delay` begins again with each call. If the job with the key is running, the new job
+        begins after that one is finished or dead. So a job always begins after the last call.
+
+        Raises `InvalidArgument` if the job with the key has a schedule.
+        """
+        return self._kv.run(
+            lambda _: self._inner.debounce(
+                value, key=key, delay=delay, priority=priority, timeout=timeout
+            ),
+            start_here=True,
         )
 
     def schedule(

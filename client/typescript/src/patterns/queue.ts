@@ -27,8 +27,22 @@ const JOB = options({
   key: checkKey,
 });
 const PUT = options({ ...JOB.fields, ...CALL.fields });
+const PUT_NEW = options({ ...PUT.fields, key: required(checkKey) });
+const DEBOUNCE = options({
+  key: required(checkKey),
+  /** The job runs when this time has passed without another call. */
+  delayMs: required(nonNegative),
+  priority: integer,
+  ...CALL.fields,
+});
 const BY_KEY = options({ key: required(checkKey) });
 export type JobOptions = OptionsOf<typeof JOB>;
+
+type StoredJob = NonNullable<Awaited<ReturnType<Kvorum["get"]>>>;
+/** The metadata of a job. */
+type Notes = { place: string; key?: string; every_ms?: number; follows?: string };
+type Superseding = Parameters<Kvorum["txn"]>[0] & { follows?: string };
+const NO_JOB: Superseding[] = [{}];
 
 /** The place of a job up to this size has a copy of it, which saves its worker a round trip. */
 const MAX_COPY_BYTES = 3 << 10;
@@ -49,15 +63,62 @@ export class Queue<T = unknown> {
 
   /** Adds a job, and returns its ID. If a job has the `key` already, this only returns its ID. */
   async put(value: T, ...rest: Rest<OptionsOf<typeof PUT>>): Promise<string> {
-    const { timeoutMs, signal, ...job } = PUT(...rest);
+    return (await this.add(value, PUT(...rest))).id;
+  }
+
+  /** Like `put`, but returns undefined if nothing was added, because another job has the `key`. */
+  async putNew(value: T, given: OptionsOf<typeof PUT_NEW>): Promise<string | undefined> {
+    const { id, isAdded } = await this.add(value, PUT_NEW(given));
+    return isAdded ? id : undefined;
+  }
+
+  private async add(value: T, { timeoutMs, signal, ...job }: OptionsOf<typeof PUT>) {
     const { id, operations } = this.adding(value, job);
     try {
       await this.kv.txn({ operations }, { timeoutMs, signal });
-      return id;
+      return { id, isAdded: true };
     } catch (error) {
       if (!hasReason(error, "UNIQUE_VIOLATION")) throw error;
-      return error.metadata.owner.slice(`${this.prefix}job:`.length);
+      return { id: error.metadata.owner.slice(`${this.prefix}job:`.length), isAdded: false };
     }
+  }
+
+  /**
+   * Adds a job in place of the waiting one with this `key`, and returns the new ID. The delay begins
+   * again. If that job is running, the new one begins after it is finished or dead.
+   */
+  async debounce(value: T, given: OptionsOf<typeof DEBOUNCE>): Promise<string> {
+    const { timeoutMs, signal, ...job } = DEBOUNCE(given);
+    const kv = this.kv.within({ timeoutMs, signal });
+    for (;;) {
+      const record = await this.find(kv, { key: job.key });
+      for (const { checks, operations, follows } of record ? this.superseding(record) : NO_JOB) {
+        const adding = this.adding(value, job, follows);
+        const change = { checks, operations: [...(operations ?? []), ...adding.operations] };
+        try {
+          const { failedCheck } = await kv.txn(change);
+          if (failedCheck === undefined) return adding.id;
+          if (failedCheck === 0) break;
+        } catch (error) {
+          if (!hasReason(error, "UNIQUE_VIOLATION")) throw error;
+        }
+      }
+    }
+  }
+
+  /** The transactions that free the key of a job: for each place where it can wait, and if it runs. */
+  private superseding(record: StoredJob): Superseding[] {
+    const { notes, unchanged, places, deleting } = this.read(record);
+    const { key: _, ...withoutKey } = notes;
+    const put = { key: record.key, value: record.value, metadata: toJson(withoutKey) };
+    return [
+      ...deleting.map((change) => ({ ...change, follows: notes.follows })),
+      {
+        checks: [unchanged, ...places.map((key) => ({ key, exists: false }))],
+        operations: [{ put }],
+        follows: notes.place.split(":").at(-1),
+      },
+    ];
   }
 
   /** Adds a job in a transaction, which fails with UNIQUE_VIOLATION if a job has the `key`. */
@@ -71,28 +132,31 @@ export class Queue<T = unknown> {
   async cancel(job: string | { key: string }, ...rest: Rest<CallOptions>): Promise<boolean> {
     const kv = this.kv.within(...rest);
     for (let record; (record = await this.find(kv, job));) {
-      const notes = fromJson<{ place: string; every_ms?: number }>(record.metadata);
-      if (notes.every_ms) throw new RangeError("the job has a schedule: unschedule it in Python");
-      // A worker can move a delayed job to a ready place. It does not change the record for this.
-      const places = new Set([
-        notes.place,
-        notes.place.replace(/^later:(.*?):(.*?):/, "ready:$2:$1:"),
-      ]);
-      const keys = [...places].map((place) => this.key(`place:${place}`));
-      const all = [record.key, ...keys, this.key(`hold:${notes.place}`)];
-      const operations = all.map((key) => ({ delete: { key } }));
-      const unchanged = { key: record.key, revision: record.revision };
       let failedCheck;
-      for (const key of keys) {
-        ({ failedCheck } = await kv.txn({
-          checks: [unchanged, { key, exists: true }],
-          operations,
-        }));
+      for (const change of this.read(record).deleting) {
+        ({ failedCheck } = await kv.txn(change));
         if (failedCheck === undefined) return true;
       }
       if (failedCheck === 1) break;
     }
     return false;
+  }
+
+  /** Decodes a job. `deleting` has one transaction for each place at which it can wait. */
+  private read(record: StoredJob) {
+    const notes = fromJson<Notes>(record.metadata);
+    if (notes.every_ms) throw new RangeError("the job has a schedule: unschedule it in Python");
+    // A worker can move a delayed job to a ready place. It does not change the record for this.
+    const moved = notes.place.replace(/^later:(.*?):(.*?):/, "ready:$2:$1:");
+    const places = [...new Set([notes.place, moved])].map((place) => this.key(`place:${place}`));
+    const all = [record.key, ...places, this.key(`hold:${notes.place}`)];
+    const operations = all.map((key) => ({ delete: { key } }));
+    const unchanged = { key: record.key, revision: record.revision };
+    const deleting = places.map((key) => ({
+      checks: [unchanged, { key, exists: true }],
+      operations,
+    }));
+    return { notes, unchanged, places, deleting };
   }
 
   private async find(kv: Kvorum, job: string | { key: string }) {
@@ -105,7 +169,7 @@ export class Queue<T = unknown> {
     throw new RangeError("the text is not the ID of a job: for the key of a job, pass { key }");
   }
 
-  private adding(value: T, { delayMs, at, priority = 0, key }: JobOptions) {
+  private adding(value: T, { delayMs, at, priority = 0, key }: JobOptions, follows?: string) {
     if (at && delayMs !== undefined) throw new TypeError("give either delayMs or at");
     const [id, now] = [randomBytes(8).toString("hex"), Date.now()];
     const waitMs = at ? Math.max(+at - now, 0) : (delayMs ?? 0);
@@ -114,7 +178,7 @@ export class Queue<T = unknown> {
       `${indexValue(-priority)}`.slice(2),
     ];
     const place = `${waitMs ? `later:${time}:${urgency}` : `ready:${urgency}:${time}`}:0:${id}`;
-    const job = { value: toJson(value), metadata: toJson({ place, key }) };
+    const job = { value: toJson(value), metadata: toJson({ place, key, follows }) };
     const indexEntries = key ? [{ index: this.index, value: utf8(key), unique: true }] : [];
     const copy = job.value.length + job.metadata.length <= MAX_COPY_BYTES ? job : { value: NULL };
     const puts = [
