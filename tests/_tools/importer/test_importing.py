@@ -344,7 +344,7 @@ def test_a_large_cell() -> None:
         ("key;value\n1,2E+20;1\n", "line 2: the key '1,2E.* as text"),
         ("key,value,ttl\na,1,soon\n", "line 2: field 'ttl': 'soon' is not a duration"),
         ("key,a,a\nk,1,2\n", "line 1: two columns have the name 'a'"),
-        ("key\tvalue\na\t\\N\n", r"line 2: \\N is NULL .* COPY ... CSV HEADER"),
+        ("key\tvalue\na\t\\N\n", r"line 2: \\N is NULL .* --escapes --no-quotes"),
     ],
 )
 def test_an_error_in_csv_names_the_line(text: str, message: str) -> None:

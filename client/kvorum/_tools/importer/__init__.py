@@ -8,8 +8,10 @@
     json_values.py   reads JSON objects from lines, arrays and indented text
     containers.py    takes the records out of JSON objects that contain several of them
     table.py         reads the header and the rows of CSV files
+    syntax.py        splits their lines into cells, with quotes or escapes
     env_file.py      reads the variables of .env files
     other_stores.py  converts records of etcd, Consul, Cloudflare KV and Deno KV
+    mongodb.py       reads the keys and times of mongoexport
     rows.py          converts rows of tables
     columns.py       gives their cells the types that indexes declare
     lifetimes.py     finds the TTL of a record in a column or field

@@ -3,6 +3,7 @@
 Rules of this module:
 
 - Records with the same key are written in their original order.
+- The state of a stream is written after its entries, so that its expiry deletes all of them.
 - The number of records in memory is limited.
 - A record is reported as acknowledged only after it was written.
 - After an error, the chunks that were already sent are still reported.
@@ -69,6 +70,8 @@ async def write_chunks(  # noqa: PLR0915 - its steps share the chunks
     refusals: list[KvorumError] = []
 
     async def write(puts: list[Put], before: list[asyncio.Task[None]]) -> None:
+        if before and any(put.record.ttl and put.record.is_stream_state for put in puts):
+            await asyncio.wait(before)
         with _collecting(refusals):
             await writer.write(puts)
         if before:

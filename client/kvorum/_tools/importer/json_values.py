@@ -66,13 +66,20 @@ class LongLists(Protocol):
 
 
 def read_items(
-    source: TextInput, lists: LongLists, notes: Counter[str], *, may_repeat: bool, may_split: bool
+    source: TextInput,
+    lists: LongLists,
+    notes: Counter[str],
+    *,
+    may_repeat: bool,
+    may_split: bool,
+    array: str,
 ) -> Iterator[Item]:
     """Iterate over the items of a JSON text.
 
     Args:
         may_repeat: accept different values for one field, and keep the last.
         may_split: divide the first object if it has more than PART_FIELDS fields.
+        array: unless it is empty, the items are the elements of this field of each object.
 
     Raises:
         InvalidArgument: the text is not JSON, or an item is too long. The message has the line.
@@ -80,13 +87,37 @@ def read_items(
     scanner = _Scanner(source, notes, may_repeat=may_repeat)
     may_have_list = True
     while character := scanner.peek():
-        if character == "[":
+        if array:
+            line = scanner.line
+            if character != "{" or not (yield from _elements_of(scanner, array)):
+                raise InvalidArgument(
+                    f"line {line}: this is no object with an array in the field {array!r}: correct"
+                    " --array, or leave it out"
+                )
+        elif character == "[":
             yield from scanner.elements()
         elif may_have_list and character == "{":
             # A text contains either lists or plain items. Searching every item for lists is slow.
             may_have_list = yield from _members(scanner, lists, may_split=may_split)
         else:
             yield scanner.finish(scanner.value())
+
+
+def _elements_of(scanner: _Scanner, path: str) -> Generator[Item, None, bool]:
+    """Yield the elements of an array in an object. Returns whether the object has this array."""
+    is_found = False
+    for _ in scanner.between("{", "}"):
+        name = scanner.name()
+        scanner.take(":")
+        if name == path and scanner.peek() == "[":
+            is_found = True
+            yield from scanner.elements()
+        elif path.startswith(f"{name}.") and scanner.peek() == "{":
+            is_found |= yield from _elements_of(scanner, path.removeprefix(f"{name}."))
+        else:
+            scanner.value()
+            scanner.notes["ignored fields beside the array"] += 1
+    return is_found
 
 
 def _members(
@@ -127,7 +158,7 @@ def _too_long(line: int) -> InvalidArgument:
     return InvalidArgument(
         f"line {line}: the JSON value is too long, or is not closed: it can have"
         f" {limits.MAX_IMPORT_JSON_CHARACTERS:,} characters, and {limits.MAX_VALUE_BYTES:,} bytes"
-        " when it is stored"
+        " when it is stored. If it has an array of records, give its field with --array NAME"
     )
 
 

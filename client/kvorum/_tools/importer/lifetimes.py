@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from kvorum import limits
+from kvorum._tools.importer import mongodb
 from kvorum._tools.json_lines import fields, json_text
 from kvorum._tools.json_lines.records import Record
 from kvorum.errors import InvalidArgument
@@ -52,6 +53,7 @@ class Lifetimes:
         record = parse({other: value for other, value in content.items() if other != name})
         if record is None or content[name] in (None, ""):
             return record
+        content = {name: mongodb.plain(content[name])}
         if not self._is_expiry:
             self._refuse_thousands(content[name])
             return replace(record, ttl=fields.read_ttl(content, name), expires_at=None)

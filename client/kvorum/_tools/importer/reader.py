@@ -21,8 +21,9 @@ from kvorum._tools.importer.json_values import PIECE_CHARACTERS, Item, read_item
 from kvorum._tools.importer.lifetimes import Lifetimes
 from kvorum._tools.importer.other_stores import ValueEncoding
 from kvorum._tools.importer.source import open_content
+from kvorum._tools.importer.syntax import Syntax
 from kvorum._tools.importer.table import Table
-from kvorum._tools.json_lines.records import Record
+from kvorum._tools.json_lines.records import MIN_TTL_SECONDS, Record
 from kvorum.errors import InvalidArgument
 
 Parse = Callable[[Any], Record | None]
@@ -35,6 +36,7 @@ _PARSERS: Final[Mapping[Format, Callable[[Any, ValueEncoding], Record | None]]] 
     Format.CLOUDFLARE: foreign.parse_cloudflare,
     Format.DENO: foreign.parse_deno,
 }
+_CSV: Final = Syntax()
 
 
 class Leased(Enum):
@@ -89,6 +91,11 @@ class Options:
     may_repeat_fields: bool = False
     """Whether an object may have different values for one field. The last one counts."""
 
+    syntax: Syntax = _CSV
+
+    array: str = ""
+    """The field of a JSON object whose array has the records. Dots lead to nested fields."""
+
 
 class Reader:
     """Iterates over the records of a file, and counts unusual records."""
@@ -140,6 +147,8 @@ class Reader:
                 _check(record)
             except InvalidArgument as error:
                 raise InvalidArgument(f"line {item.line}: {error}") from None
+            if record.ttl == MIN_TTL_SECONDS and record.is_stream_state:
+                self.notes["expired streams, which the store deletes after the import"] += 1
             self.padded += record.key != record.key.strip()
             yield record
         self._lifetimes.check_field()
@@ -172,14 +181,18 @@ class Reader:
         """Return the items of the file, and the function that converts them to records."""
         options = self._options
         first_bytes, content = open_content(self.source)
-        encoding = options.encoding or json.detect_encoding(first_bytes)
+        encoding = _choose_encoding(first_bytes, options.encoding)
         beginning = first_bytes.decode(encoding, "replace").lstrip("\ufeff \t\r\n")
         unsupported.refuse_binary(first_bytes, beginning)
         self.format = self.format or _guess_text_format(beginning, options)
         text = TextInput(content, encoding, newline="" if self.format is Format.CSV else None)
+        if options.array and self.format in (Format.CSV, Format.ENV):
+            raise InvalidArgument("--array selects a field of JSON, but the file is not JSON")
         if self.format is Format.CSV:
             key = options.key or "key"
-            table = Table(text, key, options.columns, options.skip_lines, self.notes)
+            table = Table(
+                text, key, options.columns, options.skip_lines, self.notes, syntax=options.syntax
+            )
             self._lifetimes.separator, self._lifetimes.has_rows = table.separator, True
             is_typed = options.values is ValueEncoding.TYPED
             self.columns.may_have_thousands = table.separator == ";" and not is_typed
@@ -196,7 +209,7 @@ class Reader:
             return env_file.read_variables(text, self.notes), partial(
                 rows.parse_variable, values=options.values
             )
-        self.is_array = beginning.startswith("[")
+        self.is_array = beginning.startswith("[") or bool(options.array)
         return self._open_json(text)
 
     def _open_json(self, text: TextInput) -> tuple[Iterator[Item], Parse]:
@@ -207,6 +220,7 @@ class Reader:
             self.notes,
             may_repeat=options.may_repeat_fields,
             may_split=not options.key,
+            array=options.array,
         )
         if self.format is not Format.OBJECT:
             items = self._lists.unpack(items)
@@ -267,6 +281,18 @@ class Reader:
         if kind is Format.ETCD and "value" not in content:
             self.notes["records without a value, which were stored with an empty one"] += 1
         return record
+
+
+def _choose_encoding(first_bytes: bytes, given: str | None) -> str:
+    """Refuse an encoding that contradicts the byte-order mark."""
+    found = json.detect_encoding(first_bytes)
+    marked = {"utf-8-sig": "utf-8", "utf-16": "utf-16", "utf-32": "utf-32"}.get(found)
+    if given and marked and not given.startswith(marked):
+        raise InvalidArgument(
+            f"the file begins with the byte-order mark of {marked.upper()}, so it is not"
+            f" {given.upper()}: leave out --encoding"
+        )
+    return given or found
 
 
 def _guess_text_format(beginning: str, options: Options) -> Format | None:

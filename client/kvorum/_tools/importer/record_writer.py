@@ -7,14 +7,14 @@ import asyncio
 import time
 from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Final
 
 from kvorum import toolkit
 from kvorum._tools.importer.collections import CATALOGS, Collections
 from kvorum._tools.importer.existing import ADVICE, Existing, difference, read_stored
-from kvorum._tools.json_lines.records import Record
+from kvorum._tools.json_lines.records import MIN_TTL_SECONDS, Record
 from kvorum.entry import Entry
 from kvorum.errors import Conflict, InvalidArgument, KvorumError, OperationFailed
 
@@ -62,6 +62,8 @@ class RecordWriter:
     """One for each partition."""
     existing: Existing
     retry_seconds: float = RETRY_SECONDS
+    _with_streams: set[int] = field(default_factory=set, init=False)
+    """The partitions for which `_enable_streams` has succeeded."""
 
     async def write(self, puts: list[Put]) -> None:
         """Fill in the results. Raises the errors that do not belong to one record."""
@@ -76,6 +78,7 @@ class RecordWriter:
     async def _write(self, number: int, puts: list[Put]) -> None:
         """If the store refuses a record, halve the transaction until the record is alone."""
         try:
+            await self._enable_streams(number, puts)
             await self._commit(number, puts)
         except (OperationFailed, InvalidArgument) as error:
             if len(puts) == 1:
@@ -83,6 +86,19 @@ class RecordWriter:
             else:
                 await self._write(number, puts[: len(puts) // 2])
                 await self._write(number, puts[len(puts) // 2 :])
+
+    async def _enable_streams(self, number: int, puts: list[Put]) -> None:
+        """A group deletes the entries of expired streams only after its first append.
+
+        This one creates an empty stream for a millisecond, within the keys of an imported stream,
+        which the user may write.
+        """
+        state = next((put.record for put in puts if put.record.is_stream_state), None)
+        if state is not None and number not in self._with_streams:
+            change = self.stores[number].kv.atomic()
+            change.append(state.key.removesuffix("state") + "import:", ttl=MIN_TTL_SECONDS)
+            await change.commit(timeout=self.retry_seconds)
+            self._with_streams.add(number)
 
     async def _commit(self, number: int, puts: list[Put]) -> None:
         collections, seconds = self.stores[number], self.retry_seconds
@@ -153,6 +169,7 @@ def _not_expired(puts: list[Put]) -> list[Put]:
     """Return the puts that have no result yet. Records can expire while the file is checked."""
     now = time.time()
     for put in puts:
-        if put.record.expires_at is not None and put.record.expires_at <= now:
+        end = put.record.expires_at
+        if end is not None and end <= now and not put.record.is_stream_state:
             put.outcome = Outcome.EXPIRED
     return [put for put in puts if put.outcome is None and put.error is None]

@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection
 from typing import Any, Final
 
 from kvorum._tools.cli_base import infer_value
+from kvorum._tools.importer import mongodb
 from kvorum._tools.importer.columns import Columns
 from kvorum._tools.importer.other_stores import ValueEncoding
 from kvorum._tools.json_lines.fields import check_object, kind_of, read_ttl
@@ -23,7 +24,7 @@ _SHORTENED: Final = re.compile(r"\d([.,]\d+)?E\+\d\d+")
 
 
 def parse_row(
-    row: dict[str, str],
+    row: dict[str, Any],
     key_column: str,
     values: ValueEncoding,
     columns: Columns,
@@ -32,7 +33,7 @@ def parse_row(
     has_no_ttl: bool = False,
     on_removal: Callable[[], None] = lambda: None,
 ) -> Record:
-    """Convert a row of a CSV file, in which all values are text."""
+    """Convert a row of a CSV file, in which all values are text, or None for null."""
     cells = {name.casefold(): (name, cell) for name, cell in row.items()}
     _, key = cells.pop(key_column.casefold(), ("", ""))
     _check_key(key, key_column)
@@ -43,11 +44,14 @@ def parse_row(
         )
     if is_pair(cells, has_no_ttl=has_no_ttl) and not keeps_key:
         _, ttl = cells.get("ttl", ("", ""))
-        return Record(key, values.encode(cells["value"][1], key), read_ttl({"ttl": ttl.strip()}))
+        _, value = cells["value"]
+        data = infer_value.encode(None, key) if value is None else values.encode(value, key)
+        return Record(key, data, read_ttl({"ttl": ttl and ttl.strip()}))
     read = infer_value.read_typed if values is ValueEncoding.TYPED else str
     if not keeps_key:
         on_removal()
-    stored = {name: read(cell) for name, cell in (row.items() if keeps_key else cells.values())}
+    kept = row.items() if keeps_key else cells.values()
+    stored = {name: cell if cell is None else read(cell) for name, cell in kept}
     return Record(key, infer_value.encode(columns.convert(key, row, stored), key))
 
 
@@ -69,15 +73,20 @@ def parse_object(
     """Convert a JSON object. `has_pairs`: the first objects of the file are pairs."""
     rest = dict(check_object(content, f'{{"{key_field}": "1", "name": "alice"}}'))
     if key_field not in rest:
-        raise InvalidArgument(f"field {key_field!r} is missing; the object has {', '.join(rest)}")
-    match rest.pop(key_field):
-        case str(key) | Number(key) | {"$oid": str(key)}:  # MongoDB has a special type for keys
+        array = _array_with(key_field, rest)
+        advice = f": give --array {array} if its elements are the records" if array else ""
+        raise InvalidArgument(
+            f"field {key_field!r} is missing; the object has {', '.join(rest)}{advice}"
+        )
+    match mongodb.plain(rest.pop(key_field)):
+        case str(key) | Number(key):
             pass
         case int(number) | float(number) if not isinstance(number, bool):
             key = str(number)
         case other:
             raise InvalidArgument(
-                f"field {key_field!r} must be a string or a number, not {kind_of(other)}"
+                f"field {key_field!r} must be a string or a number, not {kind_of(other)}:"
+                " select another field with --key NAME"
             )
     _check_key(key, key_field)
     if keeps_key:
@@ -96,6 +105,17 @@ def parse_object(
 def is_pair(rest: Collection[str], *, has_no_ttl: bool) -> bool:
     """Return whether the fields beside the key are those of a pair."""
     return "value" in rest and len(rest) == 1 + ("ttl" in rest and not has_no_ttl)
+
+
+def _array_with(key_field: str, fields: dict[str, Any]) -> str | None:
+    """Return the path of an array whose first element has the field of the keys."""
+    for name, value in fields.items():
+        match value:
+            case [dict(first), *_] if key_field in first:
+                return name
+            case dict() if path := _array_with(key_field, value):
+                return f"{name}.{path}"
+    return None
 
 
 def _check_key(key: str, name: str) -> None:

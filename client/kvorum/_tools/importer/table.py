@@ -17,6 +17,7 @@ from kvorum import limits
 from kvorum._tools.cli_base.text import TextInput
 from kvorum._tools.importer import unsupported
 from kvorum._tools.importer.json_values import Item
+from kvorum._tools.importer.syntax import Syntax
 from kvorum.errors import InvalidArgument
 
 SEPARATORS: Final = ",;\t|"
@@ -28,6 +29,8 @@ _RULER: Final = re.compile(r"(?=.*--)[\s,;|+:=-]*")
 """The line below the header of a table that is formatted for people."""
 _MARKS: Final = ("=", "\\")
 """The first characters of cells that need special treatment."""
+_OFTEN_UNQUOTED: Final = "\t|"
+"""The separators of files in which a double quote is often an ordinary character."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +57,8 @@ class Table:
         columns: Sequence[str],
         skip_lines: int | None,
         notes: Counter[str],
+        *,
+        syntax: Syntax,
     ) -> None:
         """Read the header.
 
@@ -74,45 +79,62 @@ class Table:
             if searched == MAX_LINES_ABOVE or source.characters > limits.MAX_INPUT_BYTES:
                 break
         if columns:
-            self._header = _given_header(beginning, columns, key, skip_lines or 0)
+            self._header = _given_header(syntax, beginning, columns, key, skip_lines or 0)
         else:
-            self._header = _find_header(beginning, key, skip_lines or 0)
+            self._header = _find_header(syntax, beginning, key, skip_lines or 0)
         above = beginning[skip_lines or 0 : self._header.position]
         if skip_lines is None:
             unsupported.refuse_markdown("".join(above))
-            _check_lines_above(above, beginning[len(above) :], key)
+            _check_lines_above(syntax, above, beginning[len(above) :], key)
         notes.update("skipped lines above the header" for line in above if _has_content(line))
         self.separator = self._header.separator
         self._lines = chain(beginning[self._header.position :], lines)
         self._notes = notes
         self._key = key.casefold()
         self._names = {name.casefold() for name in self._header.names if name}
+        self._syntax = syntax
         self._row_characters = 0
+        self._row_lines: list[str] = []
 
     def __iter__(self) -> Iterator[Item]:
         """Raises `InvalidArgument`, with the line number, if a row does not match the header."""
         header = self._header
-        rows = csv.reader(
-            self._counted_lines(),
-            delimiter=header.separator,
-            skipinitialspace=header.has_spaces,
-            strict=True,
+        rows = self._syntax.rows(
+            self._counted_lines(), header.separator, has_spaces=header.has_spaces, strict=True
         )
         first = line = header.position + 1
         try:
             for row in rows:
+                if len(self._row_lines) > 1:
+                    self._refuse_joined_rows(line)
                 self._row_characters = 0
+                self._row_lines.clear()
                 if row == header.row or self._is_header(line, row):
                     # Concatenated files contain the header several times.
                     if line > first:
                         self._notes["skipped rows that repeat the header"] += 1
                 elif any(map(str.strip, row)):
-                    yield Item(line, _name_cells(line, row, header.names))
+                    yield Item(line, _name_cells(self._syntax, line, row, header.names))
                     if not header.names[0] and row[0].strip():
                         self._notes["ignored numbers in the first column, which has no name"] += 1
                 line = first + rows.line_num
         except csv.Error as error:
-            raise InvalidArgument(f"line {line}: not CSV: {error}") from None
+            raise InvalidArgument(
+                f"line {line}: not CSV: {error}; give --no-quotes if double quotes are ordinary"
+                " characters in this file, or --escapes if a backslash escapes them"
+            ) from None
+
+    def _refuse_joined_rows(self, line: int) -> None:
+        """Refuse a row of several lines if each of them could be a row by itself."""
+        separator, lines = self.separator, [one for one in self._row_lines if one.strip()]
+        if self._syntax.has_quotes is not None or separator not in _OFTEN_UNQUOTED:
+            return
+        if all(one.count(separator) + 1 == len(self._header.names) for one in lines):
+            raise InvalidArgument(
+                f"line {line}: double quotes join {len(lines):,} lines that each have all columns:"
+                " give --no-quotes if the quotes are ordinary characters, or --quotes if they"
+                " enclose one cell"
+            )
 
     def _counted_lines(self) -> Iterator[str]:
         """Limit the length of a row, which can have any number of lines."""
@@ -120,6 +142,7 @@ class Table:
             self._row_characters += len(line)
             if self._row_characters > limits.MAX_INPUT_BYTES:
                 raise csv.Error(f"the row has more than {limits.MAX_INPUT_BYTES:,} characters")
+            self._row_lines.append(line)
             yield line
 
     def _is_header(self, line: int, row: Sequence[str]) -> bool:
@@ -138,13 +161,13 @@ class Table:
         return False
 
 
-def _find_header(lines: Sequence[str], key: str, skipped: int) -> _Header:
+def _find_header(syntax: Syntax, lines: Sequence[str], key: str, skipped: int) -> _Header:
     for position in range(skipped, len(lines)):
         for separator in SEPARATORS:
-            cells, end = _first_row(lines[position:], separator)
+            cells, end = _first_row(syntax, lines[position:], separator)
             has_spaces = len(cells) > 1 and all(cell.startswith(" ") for cell in cells[1:])
             if has_spaces:
-                cells, end = _first_row(lines[position:], separator, has_spaces=True)
+                cells, end = _first_row(syntax, lines[position:], separator, has_spaces=True)
             names = [_normalize(cell) for cell in cells]
             if key.casefold() not in map(str.casefold, names):
                 continue
@@ -164,12 +187,14 @@ def _find_header(lines: Sequence[str], key: str, skipped: int) -> _Header:
     )
 
 
-def _check_lines_above(above: Sequence[str], table: Sequence[str], key: str) -> None:
+def _check_lines_above(
+    syntax: Syntax, above: Sequence[str], table: Sequence[str], key: str
+) -> None:
     """Refuse a header that could be a row of a table that begins above it."""
     for position, line in enumerate(above):
         for separator in SEPARATORS:
-            cells, _ = _first_row(above[position:], separator)
-            header, _ = _first_row(table, separator)
+            cells, _ = _first_row(syntax, above[position:], separator)
+            header, _ = _first_row(syntax, table, separator)
             # A title fills fewer cells than a header. The first column can have no name.
             filled = sum(bool(cell.strip()) for cell in cells[1:])
             is_as_wide = len(cells) == len(header) and filled >= sum(map(bool, header[1:]))
@@ -187,10 +212,10 @@ def _has_content(line: str) -> bool:
 
 
 def _first_row(
-    lines: Sequence[str], separator: str, *, has_spaces: bool = False
+    syntax: Syntax, lines: Sequence[str], separator: str, *, has_spaces: bool = False
 ) -> tuple[Sequence[str], int]:
     """Return the cells of the first row, and its number of lines: cells can have line breaks."""
-    rows = csv.reader(lines, delimiter=separator, skipinitialspace=has_spaces)
+    rows = syntax.rows(lines, separator, has_spaces=has_spaces, strict=False)
     try:
         cells = next(rows, [])
     except csv.Error:
@@ -224,7 +249,9 @@ def _first_line(lines: Sequence[str]) -> str:
     return next((line.strip() for line in lines if line.strip()), "")[:60]
 
 
-def _given_header(lines: Sequence[str], columns: Sequence[str], key: str, skipped: int) -> _Header:
+def _given_header(
+    syntax: Syntax, lines: Sequence[str], columns: Sequence[str], key: str, skipped: int
+) -> _Header:
     """Find the separator that splits the first row into the given number of columns."""
     _check_names(columns, "--columns")
     wanted = [name.casefold() for name in columns]
@@ -235,26 +262,39 @@ def _given_header(lines: Sequence[str], columns: Sequence[str], key: str, skippe
         )
     above = next((at for at in range(skipped, len(lines)) if lines[at].strip()), skipped)
     for separator in reversed(SEPARATORS):  # the comma comes last: a;3,50 contains a decimal comma
-        cells, _ = _first_row(lines[above:], separator)
+        cells, _ = _first_row(syntax, lines[above:], separator)
         if len(cells) == len(columns):
             is_header = [_normalize(cell).casefold() for cell in cells] == wanted
             return _Header(above, separator, columns, cells if is_header else ())
     raise InvalidArgument(
         f"the file does not have the {len(columns)} columns that --columns names: it begins with"
-        f" {_first_line(lines[skipped:])!r}"
+        f" {_first_line(lines[skipped:])!r}; give --skip-lines N if this is a title, or --no-quotes"
+        " if double quotes are ordinary characters"
     )
 
 
-def _name_cells(line: int, row: Sequence[str], names: Sequence[str]) -> dict[str, str]:
+def _name_cells(
+    syntax: Syntax, line: int, row: list[str], names: Sequence[str]
+) -> dict[str, str | None]:
+    if len(row) < len(names):
+        if not syntax.has_short_rows:
+            raise InvalidArgument(
+                f"line {line}: the row has {len(row)} columns, and the header {len(names)}: give"
+                " --short-rows if its last cells are empty, as Excel can write them. Otherwise, the"
+                " file is incomplete, or a value with a line break lacks its double quotes"
+            )
+        row = row + [""] * (len(names) - len(row))
     # Spreadsheets add separators for empty columns to the end of rows.
-    if len(row) < len(names) or any(row[len(names) :]):
+    if any(row[len(names) :]):
         raise InvalidArgument(
             f"line {line}: the row has {len(row)} columns, and the header {len(names)}: use double"
-            " quotes around values that contain the separator or a line break"
+            " quotes around values that contain the separator, or give --escapes if a backslash"
+            " precedes it"
         )
-    cells = [_read_marked(line, cell) if cell[:1] in _MARKS else cell for cell in row]
+    is_escaped = syntax.has_escapes
+    cells = [syntax.read(line, one) if is_escaped or one[:1] in _MARKS else one for one in row]
     if "" in names:
-        _check_unnamed(line, cells, names)
+        _check_unnamed(line, [cell or "" for cell in cells], names)
     return {name: cell for name, cell in zip(names, cells, strict=False) if name}
 
 
@@ -267,15 +307,3 @@ def _check_unnamed(line: int, row: Sequence[str], names: Sequence[str]) -> None:
             raise InvalidArgument(
                 f"line {line}: column {position + 1} has {cell[:40]!r}, but no name in the header"
             )
-
-
-def _read_marked(line: int, cell: str) -> str:
-    """Return the text of a cell that begins with one of _MARKS."""
-    if cell == "\\N":
-        raise InvalidArgument(
-            f"line {line}: \\N is NULL in a text format with escapes, which is not CSV: export with"
-            " COPY ... CSV HEADER in PostgreSQL, with FIELDS ESCAPED BY '' in MySQL"
-        )
-    # Some programs write ="007", so that Excel keeps the zeros.
-    is_formula = len(cell) > len('=""') and cell.startswith('="') and cell.endswith('"')
-    return cell[2:-1] if is_formula else cell

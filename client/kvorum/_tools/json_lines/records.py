@@ -44,6 +44,8 @@ STORE_FIELDS: Final = frozenset(
 
 MIN_TTL_SECONDS: Final = 0.001
 
+_STREAM_STATE: Final = re.compile(rb'\{"first":\d+,"last":\d+,"status":"(open|writing|ended)"\}')
+
 
 class Partition(NamedTuple):
     number: int
@@ -73,14 +75,24 @@ class Record:
     expires_at: float | None = None
     """The Unix time at which `ttl` ends. None if the TTL only begins when the record is written."""
 
+    @property
+    def is_stream_state(self) -> bool:
+        """Whether the nodes delete the entries of a stream when this record expires."""
+        return self.key.endswith("state") and _STREAM_STATE.fullmatch(self.value) is not None
+
     def ttl_at(self, now: float) -> float | None:
         """Return the TTL for a write at this Unix time."""
         ttl = self.ttl if self.expires_at is None else max(self.expires_at - now, MIN_TTL_SECONDS)
         return None if ttl is None else Seconds(ttl)
 
     def until(self, expires_at: float) -> Record | None:
-        """Return the record with this Unix time as its expiry, or None if the time has passed."""
+        """Return the record with this Unix time as its expiry, or None if the time has passed.
+
+        The state of a stream is returned even then, because its entries have no expiry.
+        """
         ttl = expires_at - time.time()
+        if ttl <= 0 and self.is_stream_state:
+            ttl = MIN_TTL_SECONDS
         return replace(self, ttl=ttl, expires_at=expires_at) if ttl > 0 else None
 
 

@@ -26,6 +26,7 @@ from kvorum._tools.importer.other_stores import ValueEncoding
 from kvorum._tools.importer.procedure import Import
 from kvorum._tools.importer.reader import Leased, Options, Reader
 from kvorum._tools.importer.record_writer import CHUNK_RECORDS, RETRY_SECONDS
+from kvorum._tools.importer.syntax import Syntax
 from kvorum._tools.json_lines import records
 from kvorum._tools.json_lines.export import Export
 from kvorum.errors import InvalidArgument, KvorumError
@@ -70,6 +71,24 @@ SkipLinesOption = Annotated[
     typer.Option(
         metavar="N", min=0, max=10_000, help="The number of lines above the table in a CSV file."
     ),
+]
+ShortRowsOption = Annotated[
+    bool, typer.Option("--short-rows", help="The missing cells at the end of a row are empty.")
+]
+QuotesOption = Annotated[
+    bool | None,
+    typer.Option(
+        "--quotes/--no-quotes",
+        help="Whether double quotes enclose cells, as in CSV, or are ordinary characters.",
+    ),
+]
+EscapesOption = Annotated[
+    bool,
+    typer.Option("--escapes", help="Decode the backslashes and the nulls of a database dump."),
+]
+ArrayOption = Annotated[
+    str,
+    typer.Option(metavar="NAME", help="The JSON field with the array of records: data, hits.hits."),
 ]
 EncodingOption = Annotated[
     str | None,
@@ -154,6 +173,10 @@ def import_(
     leased: LeasedOption = None,
     columns: ColumnsOption = "",
     skip_lines: SkipLinesOption = None,
+    short_rows: ShortRowsOption = False,
+    quotes: QuotesOption = None,
+    escapes: EscapesOption = False,
+    array: ArrayOption = "",
     encoding: EncodingOption = None,
     typed: TypedOption = False,
     raw: RawOption = False,
@@ -236,6 +259,8 @@ def import_(
         no_ttl,
         leased,
         may_repeat_fields=replace,
+        syntax=Syntax(has_quotes=quotes, has_escapes=escapes, has_short_rows=short_rows),
+        array=array,
     )
     if dry_run:
         reader = Reader(open_source(file), options)
