@@ -36,8 +36,8 @@ VOLUME /var/lib/kvorum
 # 7100: clients and peers. 7101: peers only, if KVORUM_PEER_PORT is set. 7180: probes and metrics.
 EXPOSE 7100 7101 7180
 # Checks whether the process makes progress. It does not check for a majority, because a restart
-# would not bring it back.
+# would not bring it back. Docker may have set http_proxy, which the check must not use.
 HEALTHCHECK --interval=15s --timeout=10s --start-period=10m --retries=4 \
-    CMD ["python", "-c", "import urllib.request; urllib.request.urlopen('http://127.0.0.1:7180/livez', timeout=9)"]
+    CMD ["python", "-c", "import urllib.request as r; r.build_opener(r.ProxyHandler({})).open('http://127.0.0.1:7180/livez', timeout=9)"]
 ENTRYPOINT ["kvorum"]
 CMD ["node"]

@@ -7,10 +7,13 @@ import json
 import os
 import re
 import subprocess
+import sys
 import textwrap
 from collections.abc import Iterator
 from contextlib import ExitStack
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
+from threading import Thread
 from typing import Any
 
 import pytest
@@ -154,3 +157,18 @@ def test_the_services_form_a_cluster_and_a_node_is_replaced(compose: Compose) ->
     compose.execute("n1", "kvorum", "member", "remove", compose.voters()["n2"]).check_returncode()
     assert compose.voters().keys() == {"n1", "n3", "n4"}
     assert compose.execute("n4", "kvorum", "get", "key").stdout.strip() == b"42"
+
+
+def test_the_health_check_uses_no_proxy() -> None:
+    class Healthy(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.send_response(200 if self.path == "/livez" else 502)  # A proxy gets a whole URL.
+            self.end_headers()
+
+    with HTTPServer(("127.0.0.1", 0), Healthy) as server:
+        Thread(target=server.handle_request, daemon=True).start()
+        address = f"127.0.0.1:{server.server_port}"
+        check = instruction("HEALTHCHECK").partition("CMD ")[2].replace("127.0.0.1:7180", address)
+        _, *arguments = json.loads(check)
+        variables = {"http_proxy": f"http://{address}"}
+        subprocess.run([sys.executable, *arguments], env=variables, check=True)
