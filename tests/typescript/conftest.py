@@ -12,7 +12,8 @@ from tests.support.typescript import build, install
 
 PACKAGES = (
     "express@5.1.0 express-session@1.19.0 passport@0.7.0 @types/express-session@1.18.2 "
-    "express-rate-limit@8.7.6 keyv@5.6.0 keyv6@npm:keyv@6.2.0 cache-manager@7.2.9"
+    "express-rate-limit@8.7.6 keyv@5.6.0 keyv6@npm:keyv@6.2.0 cache-manager@7.2.9 "
+    "@types/express@5"
 )
 
 

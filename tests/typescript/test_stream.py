@@ -288,6 +288,11 @@ async def test_the_error_without_a_ca_names_tls(example: Path, node: SecuredNode
     assert "requires TLS" in await run(example, FAILING, KVORUM_TARGET=node.address)
 
 
+async def test_the_error_without_a_certificate_names_it(example: Path, node: SecuredNode) -> None:
+    variables = variables_of(node) | {"KVORUM_TARGET": f"127.0.0.1:{node.config.peer_port}"}
+    assert "requires a client certificate" in await run(example, FAILING, **variables)
+
+
 async def test_a_certificate_must_contain_the_ip_address(example: Path, node: SecuredNode) -> None:
     """This is another spelling of 127.0.0.1, which the certificate does not have."""
     target = f"[::ffff:127.0.0.1]:{node.address.rpartition(':')[2]}"

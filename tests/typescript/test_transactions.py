@@ -271,3 +271,35 @@ async def test_a_failed_operation_names_its_key(example: Path, node: SecuredNode
             otherwise: [{add: {key: Buffer.from('c'), amount: 2n, max: 1n}}],
         }).catch((error) => error.metadata.key)"""
         assert await ts(otherwise) == "c"
+
+
+async def test_a_read_returns_the_revision_for_a_check(example: Path, node: SecuredNode) -> None:
+    async with both(example, node) as (kv, ts):
+        revision = await kv.put("offer", {"price": 10.0})
+        entry = {"key": "offer", "value": {"price": 10}, "revision": str(revision)}
+        assert await ts("kv.getEntry('offer')") == entry
+        assert (await ts("kv.getEntry('offer', {type: 'text'})"))["value"] == '{"price":10.0}'
+        assert await ts("kv.getEntry('absent')") is None
+        await ts("""kv.getEntry('offer').then(({ key, revision }) =>
+            kv.atomic().check(key, { revision }).put(key, 'sold').commit())""")
+        assert await kv.get_value("offer") == "sold"
+
+
+async def test_a_signal_ends_a_body_that_waits(example: Path, node: SecuredNode) -> None:
+    program = """(async () => {
+        const [left, answer] = [new AbortController(), Promise.withResolvers()];
+        let body;
+        const wait = async (txn) => {
+            txn.put('a', (await txn.get('a')) ?? 1);
+            setTimeout(() => left.abort());
+            await answer.promise;
+            txn.put('b', 2);
+        };
+        const error = await kv.transaction((txn) => (body = wait(txn)), { signal: left.signal })
+            .catch((error) => error);
+        answer.resolve();
+        return [error.name, error.mayBeApplied, await body.then(() => 'open', () => 'closed')];
+    })()"""
+    async with both(example, node) as (kv, ts):
+        assert await ts(program) == ["AbortError", False, "closed"]
+        assert not await kv.list()

@@ -13,7 +13,9 @@ type Fields = Record<string, Check<any>>;
 type Needed = { presence: "required" };
 type Values<F extends Fields> = {
   [K in keyof F as F[K] extends Needed ? K : never]: Parameters<F[K]>[0];
-} & { [K in keyof F as F[K] extends Needed ? never : K]?: Parameters<F[K]>[0] };
+} & { [K in keyof F as F[K] extends Needed ? never : K]?: Parameters<F[K]>[0] | Unset<F[K]> };
+/** With `exactOptionalPropertyTypes`, an option accepts `undefined` only if its type says so. */
+type Unset<C> = C extends { presence: "defined" } ? never : undefined;
 
 export type OptionsOf<Declared extends { fields: Fields }> = Values<Declared["fields"]>;
 /** The last arguments of a call: its options, or what `map` and `forEach` add to an element. */

@@ -14,7 +14,10 @@ const CONDITION = options({
   exists: defined(boolean),
   /** The revision with which the key was last written. An absent key has 0n. */
   revision: defined(revisionOf),
-  /** The stored bytes are exactly the JSON of this value. */
+  /**
+   * The stored bytes are exactly the JSON of this value. Other languages can spell a value
+   * differently, such as 10.0. After a read, check the revision of `kv.getEntry` instead.
+   */
   value: defined(toJson),
 });
 

@@ -32,6 +32,7 @@ import {
   type Paging,
   paging,
   prefixRange,
+  serializable,
   utf8,
   type ValueType,
   valueType,
@@ -248,6 +249,18 @@ export class Kvorum {
     return decode((await this.within(limits).read({ key: utf8(key) })).record, type);
   }
 
+  /** Like `get`, but with the revision, which `ifRevision` and `check` take. */
+  async getEntry<T = unknown>(
+    key: string,
+    ...rest: Rest<GetOptions>
+  ): Promise<Entry<T> | undefined> {
+    const { type, ...limits } = GET(...rest);
+    const { record } = await this.within(limits).read({ key: utf8(key) });
+    return (
+      record && serializable({ key, value: decode(record, type) as T, revision: record.revision })
+    );
+  }
+
   /** Only for the package: sends a GetRequest. */
   async read(fields: { key: Buffer; revision?: bigint }): Promise<GetResponse> {
     const request = GetRequest.create(fields);
@@ -366,7 +379,7 @@ export class Kvorum {
    * changed meanwhile, it runs again, so it should have no other effects. It has to use the store
    * through `txn`: other calls of this client throw, except those of caches and flags, and those in
    * `outsideTransaction`. `timeoutMs` is the time for all attempts. After the last one, the reason
-   * is CONFLICT.
+   * is CONFLICT. The `signal` also ends the wait for a body, whose writes are then discarded.
    */
   async transaction<T>(
     body: (txn: Transaction) => T | Promise<T>,

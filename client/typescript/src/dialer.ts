@@ -24,6 +24,7 @@ const TEST_MS = 1_000;
 /** The time after which the sockets of a closed client are destroyed, without and with calls. */
 const GOODBYE_MS = 200;
 const DRAINING_MS = 6_500; // longer than an attempt
+const HTTP2_PREFACE = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 const HOST_AND_PORT = /^(?:\[([^\]]+)\]|([^:/]+)):(\d+)$/;
 
 export class Dialer {
@@ -82,19 +83,17 @@ export class Dialer {
   }
 
   /**
-   * Returns an addition to the error of a failed connection if the nodes speak TLS, and this client
-   * does not. gRPC does not tell this, so a test in the background finds it out for later errors.
+   * Returns an addition to the error of a failed connection if this client lacks TLS, or a suitable
+   * certificate. gRPC does not tell this, so a test in the background finds it out for later errors.
    */
   adviceOnTls(address: string): string {
-    const [endpoint, now] = [endpointOf(address), performance.now()];
-    if (endpoint && !this.options.tls && !this.advice && now >= this.nextTlsTestAt) {
+    const [endpoint, now] = [endpointOf(this.withPeerPort(address)), performance.now()];
+    if (endpoint && !this.advice && now >= this.nextTlsTestAt) {
       this.nextTlsTestAt = now + TEST_MS;
-      // No data is sent, so the certificate does not matter.
-      const options = { ...endpoint, rejectUnauthorized: false, ALPNProtocols: ["h2"] };
-      const advice = ` (${address} requires TLS: set tls, or the variable KVORUM_TLS_CA)`;
-      void this.test(connectWithTls(options), "secureConnect").then((hasTls) => {
-        if (hasTls) this.advice = advice;
-      });
+      void this.findTlsProblem(endpoint).then(
+        (problem) => (this.advice ||= problem ? ` (${address} ${problem})` : ""),
+        () => {}, // Node.js refuses the settings, which the error of gRPC already says.
+      );
     }
     return this.advice;
   }
@@ -115,6 +114,28 @@ export class Dialer {
   private withPeerPort(address: string): string {
     const port = this.options.tls?.port;
     return port ? address.replace(/(:\d+)?$/, `:${port}`) : address;
+  }
+
+  private async findTlsProblem(endpoint: { host: string; port: number }): Promise<string | false> {
+    const { tls, serverName } = this.options;
+    const target = { ...endpoint, ALPNProtocols: ["h2"] };
+    if (!tls) {
+      // No data is sent, so the certificate does not matter.
+      const socket = connectWithTls({ ...target, rejectUnauthorized: false });
+      const hasTls = await this.test(socket, "secureConnect");
+      return hasTls && "requires TLS: set tls, or the variable KVORUM_TLS_CA";
+    }
+    const { ca, cert, key } = tls;
+    const socket = connectWithTls({ ...target, ca, cert, key, servername: serverName });
+    // With TLS 1.3, a node checks the client after the handshake. It then answers, or hangs up.
+    let isRejected = false;
+    socket.on("secureConnect", () => {
+      for (const event of ["end", "error"]) socket.on(event, () => (isRejected = true));
+      socket.write(HTTP2_PREFACE);
+    });
+    if ((await this.test(socket, "data")) || !isRejected) return false;
+    if (cert) return "does not accept the client certificate";
+    return "requires a client certificate: set tls.cert and tls.key, or the variables KVORUM_TLS_CERT and KVORUM_TLS_KEY";
   }
 
   private async test(socket: Socket, success: string): Promise<boolean> {

@@ -59,6 +59,14 @@ export class Limits {
     });
   }
 
+  /** Like `race`, but only a signal ends the wait. */
+  untilAborted<T>(work: Promise<T>): Promise<T> {
+    if (!this.signals.length) return work;
+    const untimed = new Limits({});
+    untimed.signals.push(...this.signals);
+    return untimed.race(work);
+  }
+
   private error(): KvorumError | undefined {
     if (!this.hasEnded) return undefined;
     const signal = this.signals.find((one) => one.aborted);

@@ -55,7 +55,8 @@ export class Transaction extends Change {
     const txn = new Transaction(kv);
     let value: T;
     try {
-      value = await runBody(kv.space, () => body(txn));
+      const running = runBody(kv.space, () => body(txn));
+      value = await (kv.limits?.untilAborted(running) ?? running);
     } catch (error) {
       if (txn.lost) return txn.lost;
       throw error;
