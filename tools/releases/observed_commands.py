@@ -101,6 +101,12 @@ session end ann
 cache invalidate pages home --json
 cache invalidate absent home
 collection check --json
+stream append chat 1 --ttl 1h --json
+stream read chat --json
+stream list --json
+stream delete chat --json
+stream delete chat
+stream read chat
 """
 
 OPERATIONS: Final = """

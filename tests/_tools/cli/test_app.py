@@ -200,3 +200,11 @@ def test_a_table_without_columns_to_truncate_wraps_text() -> None:
     assert "…" not in out.getvalue()
     assert "1234567890" in out.getvalue()
     assert len(out.getvalue().splitlines()) > 2
+
+
+def test_a_row_of_several_lines_begins_with_its_name(capsys: pytest.CaptureFixture[str]) -> None:
+    table = console.new_table("role", "permissions")
+    table.add_row("billing", "books\nshop")
+    console.out().print(table)
+    lines = [line.split() for line in capsys.readouterr().out.splitlines()]
+    assert lines[1:] == [["billing", "books"], ["shop"]]

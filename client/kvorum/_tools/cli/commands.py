@@ -35,6 +35,7 @@ _PANELS: Final = {
     },
     "Patterns": {
         "queue": "patterns.work:app",
+        "stream": "patterns.stream:app",
         "flag": "patterns.flag:app",
         "lock": "patterns.lock:app",
         "rate-limit": "patterns.rate_limit:app",

@@ -1,6 +1,7 @@
 """Options, output and connections for cli/, importer/, apply/ and the commands of the node.
 
     root.py              the root command, and the message for an error
+    negative_numbers.py  lets a negative number be an argument
     options.py           options and exit statuses that several groups share
     durations.py         options for durations
     paths.py             options for directories, and files to read
@@ -9,6 +10,7 @@
     snapshot_view.py     the contents of a snapshot file, and progress bars
 
     store.py             connects a command to its target
+    following.py         runs commands that print until they are stopped
     completion.py        completes arguments with names from the store
     namespace_option.py  the option --namespace
     namespace_settings.py  parses the history and the quota of a namespace

@@ -114,7 +114,6 @@ def new_table(*columns: str, numbers: Sequence[str] = (), cut: Sequence[str] = (
             justify="right" if column in numbers else "left",
             overflow="ellipsis" if column in cut else "fold",
             no_wrap=column in numbers or (bool(cut) and column not in cut),
-            vertical="bottom",
         )
     return table
 

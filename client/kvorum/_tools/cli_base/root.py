@@ -8,7 +8,7 @@ from typer.core import TyperGroup
 
 from kvorum._base.platform import system
 from kvorum._base.protocol.version import installed_version
-from kvorum._tools.cli_base import console, paths
+from kvorum._tools.cli_base import console, negative_numbers, paths
 from kvorum._tools.cli_base.options import FAILED
 from kvorum.errors import KvorumError
 
@@ -23,7 +23,7 @@ class KvorumGroup(TyperGroup):
                 parameter.metavar = ""
             elif not system.IS_UNIX:
                 paths.expand_if_file(parameter)
-        return super().parse_args(ctx, args)
+        return super().parse_args(ctx, negative_numbers.as_arguments(self, args))
 
     def invoke(self, ctx: Any) -> Any:
         try:

@@ -165,6 +165,17 @@ def test_add_prints_the_sum(store: Store) -> None:
     assert store("add", "n", "--", "-50").out == "-8\n"
 
 
+def test_a_negative_number_is_a_value(store: Store) -> None:
+    assert store("add", "n", "-1").out == "-1\n"
+    assert store("add", "--min", "-5", "n", "-9", "--saturate").out == "-5\n"
+    assert store("put", "-7", "-1.5", "--ttl=1h").status == 0
+    assert store("get", "-7").out == "-1.5"
+    assert store("put", "-7", "--", "--text").status == 0
+    assert store("get", "--", "-7").out == '"--text"'
+    for mistake in "--minimum", "-x", "--target":
+        assert store("add", "n", "-1", mistake).status == 2
+
+
 def test_add_stops_at_its_bounds(store: Store) -> None:
     assert store("add", "n", "5", "--max", "9").out == "5\n"
     ran = store("add", "n", "5", "--max", "9")

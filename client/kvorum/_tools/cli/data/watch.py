@@ -1,23 +1,18 @@
 """`kvorum watch`: prints changes, one per line."""
 
-import asyncio
-import errno
-import os
-import stat
 import sys
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from kvorum import limits
-from kvorum._base.platform import system
 from kvorum._tools.cli.data import entry_view
 from kvorum._tools.cli_base import console
+from kvorum._tools.cli_base.following import follow, until_first_ends
 from kvorum._tools.cli_base.namespace_option import NamespaceOption
-from kvorum._tools.cli_base.options import INTERRUPTED, JsonOption, TargetOption, TimeoutOption
-from kvorum._tools.cli_base.store import with_store
+from kvorum._tools.cli_base.options import JsonOption, TargetOption, TimeoutOption
 from kvorum._tools.json_lines import json_text
 from kvorum.errors import CrossPartition
 
@@ -72,32 +67,12 @@ def watch(
             where = f"after revision {watches[0].revision}" if is_one else "in all partitions"
             console.hint(f"watching {shown} {where}; press Ctrl-C to exit")
             entry_view.hint_if_pattern(prefix)
-            await _until_first_ends(
+            await until_first_ends(
                 _print(one, None if is_one else number, _as_json if as_json else _as_line)
                 for number, one in enumerate(watches)
             )
 
-    async def print_until_pipe_closes(kv: KV) -> None:
-        await _until_first_ends([print_changes(kv), _raise_when_pipe_closes()])
-
-    try:
-        with_store(target, namespace, timeout, print_until_pipe_closes, helper=True)
-    except KeyboardInterrupt:
-        raise typer.Exit(INTERRUPTED) from None
-    except asyncio.CancelledError:  # an interrupt can also appear in this form
-        raise typer.Exit(INTERRUPTED) from None
-
-
-async def _until_first_ends(work: Iterable[Coroutine[Any, Any, None]]) -> None:
-    """Run the coroutines until one of them ends, and raise its error."""
-    tasks = list(map(asyncio.create_task, work))
-    try:
-        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        await next(task for task in tasks if task.done())
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+    follow(target, namespace, timeout, print_changes)
 
 
 async def _print(
@@ -110,35 +85,6 @@ async def _print(
     async for changes in watch.revisions():
         sys.stdout.buffer.write(b"".join(show(change, partition) for change in changes))
         sys.stdout.buffer.flush()
-
-
-async def _raise_when_pipe_closes() -> None:
-    """Raise `BrokenPipeError` when stdout is a pipe whose reader has closed it.
-
-    Writing to the pipe would also detect this, but the next change may be far in the future.
-    """
-    loop, gone = asyncio.get_running_loop(), asyncio.Event()
-    output = _pipe()
-    if output is None or not system.IS_LINUX:
-        await gone.wait()
-        return
-    # The write end of a pipe never has data to read. On Linux, it becomes readable only when the
-    # reader closes the pipe.
-    loop.add_reader(output, gone.set)
-    try:
-        await gone.wait()
-    finally:
-        loop.remove_reader(output)
-    raise BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE))
-
-
-def _pipe() -> int | None:
-    """Return the file descriptor of stdout if it is a pipe."""
-    try:
-        output = sys.stdout.fileno()
-    except OSError:  # stdout is not a file, for example in a test
-        return None
-    return output if stat.S_ISFIFO(os.fstat(output).st_mode) else None
 
 
 def _as_json(change: Change[bytes], partition: int | None) -> bytes:

@@ -36,9 +36,7 @@ TtlOption = Annotated[
 
 def put(
     key: KeyArgument,
-    value: Annotated[
-        str, typer.Argument(help="The value. `-` reads stdin. For negative numbers: put k -- -5.")
-    ],
+    value: Annotated[str, typer.Argument(help="The value. `-` reads stdin.")],
     *,
     as_text: infer_value.TextOption = False,
     as_bytes: infer_value.BytesOption = False,
@@ -104,9 +102,7 @@ async def _put(kv: KV, key: str, data: bytes, ttl: float | None, **conditions: A
 
 def add(
     key: KeyArgument,
-    amount: Annotated[
-        int, typer.Argument(help="The number to add. For negative numbers: add k -- -5.")
-    ] = 1,
+    amount: Annotated[int, typer.Argument(help="The number to add. It can be negative.")] = 1,
     *,
     low: Annotated[int | None, typer.Option("--min", help="The minimum of the sum.")] = None,
     high: Annotated[int | None, typer.Option("--max", help="The maximum of the sum.")] = None,
