@@ -584,7 +584,6 @@ async def test_a_range_and_a_key_of_it_are_written_one_after_the_other(
         _take(algorithm=RateLimit.ALGORITHM_UNSPECIFIED),
         _take(algorithm=4),
         _take(cost=-1),
-        _take(cost=2),
         _put(index_entries=[indexed("i", b"x"), indexed("i", b"x", unique=True)]),
         Call(id=1, list=ListRequest(index=IndexSelection())),
         Call(id=1, list=ListRequest(range=KeyRange(start=b"b", end=b"a"))),

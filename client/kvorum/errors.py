@@ -19,6 +19,7 @@
     │   ├── KeyNotFound         a put that keeps the value or the lease has found no record
     │   ├── LeaseNotFound       the lease was never granted, has expired or was revoked
     │   ├── LeaseExists
+    │   ├── RateLimited         a rate limit of the transaction has no room
     │   ├── StreamEnded         the stream accepts no further entries
     │   ├── RangeTooLarge       a transaction examines too many records, or replaces too many
     │   │                       bytes
@@ -301,6 +302,17 @@ class LeaseExists(OperationFailed):
 
     reason = "LEASE_EXISTS"
     code = Code.ALREADY_EXISTS
+
+
+class RateLimited(OperationFailed):
+    """A rate limit of the transaction has no room. Additional metadata: `retry_after_ms`."""
+
+    reason = "RATE_LIMITED"
+
+    @property
+    def retry_after(self) -> float:
+        """Seconds until the limits have room. One window if the cost is never allowed."""
+        return int(self.metadata["retry_after_ms"]) / 1000
 
 
 class StreamEnded(OperationFailed):

@@ -67,6 +67,23 @@ class Sum(int):
 
 
 @dataclass(frozen=True, slots=True)
+class Adjustment:
+    """Corrects the cost of a call that a rate limit has allowed."""
+
+    id: bytes
+    """Up to 32 random bytes, chosen once for the call. A second adjustment with them is refused."""
+
+    taken_at_ms: int
+    """The log time of the call, in milliseconds since 1970."""
+
+    taken: int
+    """The cost of the call."""
+
+    amount: int
+    """A further cost, or a refund if it is negative."""
+
+
+@dataclass(frozen=True, slots=True)
 class RateLimit:
     """A limit on how often something may happen. Time is the log time of the store.
 
@@ -98,6 +115,9 @@ class RateLimit:
     reset: bool = False
     """Forget everything that was taken before."""
 
+    adjustment: Adjustment | None = None
+    """Correct the cost of an earlier call instead, as in `RateLimiter.adjust`. Needs `cost=0`."""
+
 
 @dataclass(frozen=True, slots=True)
 class RateLimitState:
@@ -110,7 +130,8 @@ class RateLimitState:
     """How much can still be taken now."""
 
     retry_after: float
-    """Seconds until this limit has room for the same cost; 0 if it had room."""
+    """Seconds until this limit has room for the same cost; 0 if it had room. Infinite if the cost
+    is above the limit or the burst."""
 
     reset_after: float
     """Seconds until the whole limit can be taken again, if nothing is taken until then."""

@@ -273,11 +273,9 @@ async def test_what_add_takes(offline: KV, arguments: dict[str, Any]) -> None:
         ([RateLimit("a", True, 1)], None),
         ([RateLimit("a", 1, 1, "token_bucket")], None),  # type: ignore[arg-type]  # what is tested
         ([RateLimit("a", 1, 1, cost=-1)], None),
-        ([RateLimit("a", 1, 1, cost=2)], None),
         ([RateLimit("a", 5, 1, burst=2)], None),
         ([RateLimit("a", 5, 1, "gcra", burst=6)], None),
         ([RateLimit("a", 5, 1, "gcra", burst=0)], None),
-        ([RateLimit("a", 5, 1, "gcra", burst=2, cost=3)], None),
         ([RateLimit("a", 1, 1), RateLimit(b"a", 2, 2)], None),
         ([RateLimit("a", limits.MAX_SLIDING_LOG_LIMIT + 1, 1)], "MAX_SLIDING_LOG_LIMIT"),
         ([RateLimit("a", limits.MAX_RATE_LIMIT + 1, 1, "gcra")], "MAX_RATE_LIMIT"),

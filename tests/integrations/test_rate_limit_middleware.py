@@ -291,7 +291,7 @@ async def test_a_full_store_refuses_a_blocked_client_and_logs_once_that_others_p
 
 async def test_errors_of_the_program_are_raised(kv: KV) -> None:
     limiter = RateLimiter(kv, "api", limit=1, window=60)
-    costly = RateLimitMiddleware(application(), checks=lambda connection: [(limiter, "a", 2)])
+    costly = RateLimitMiddleware(application(), checks=lambda connection: [(limiter, "a", -1)])
     async with client_of(costly) as client:
         with pytest.raises(InvalidArgument):
             await client.get("/")
@@ -355,3 +355,12 @@ async def messages_of_websocket(app: ASGIApp) -> list[Message]:
     }
     await app(scope, receive, send)
     return sent
+
+
+async def test_a_cost_above_the_limit_gets_429(kv: KV) -> None:
+    limiter = RateLimiter(kv, "tokens", limit=10, window=60)
+    app = RateLimitMiddleware(application(), checks=lambda _: [(limiter, "ann", 11)])
+    async with client_of(app) as client:
+        answer = await client.get("/")
+    assert (answer.status_code, answer.headers["Retry-After"]) == (429, "60")
+    assert "costs more than the limit" in answer.json()["detail"]

@@ -82,7 +82,7 @@ async def test_a_cost_is_taken_completely_or_not_at_all(
     refused = await limiter.check("ann", cost=3)
     assert (refused.allowed, refused.remaining) == (False, 2)
     assert (await limiter.check("ann", cost=2)).remaining == 0
-    for cost in (11, -1, True):
+    for cost in (-1, True):
         with pytest.raises(InvalidArgument):
             await limiter.check("ann", cost=cost)
 

@@ -34,7 +34,7 @@ kv.get<number>("a", { type: "json" }).then((number) => number?.toFixed());
 
 declare const limiter: RateLimiter;
 limiter.check("a").then(({ resetAtMs }) => new Date(resetAtMs));
-limiter.check("a").then((json): Record<string, number | boolean> => json);
+limiter.check("a").then((json): Record<string, number | boolean | string> => json);
 // @ts-expect-error: the result has a type
 limiter.check("a").then((decision) => decision.unknown);
 

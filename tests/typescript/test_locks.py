@@ -57,9 +57,64 @@ async def test_callers_are_served_in_order(
         with pytest.raises(Thrown, match="the work has failed"):
             await ts("new Lock(kv, '{a}:7').run(() => { throw Error('the work has failed'); })")
         assert not await kv.list("lock:")
-        if partitions > 1:
-            with pytest.raises(Thrown, match="hash tag"):
-                await ts("new Lock(kv, 'a').acquire()")
+
+
+async def test_a_name_without_a_hash_tag_is_the_same_lock(example: Path, node: SecuredNode) -> None:
+    async with both(example, node, partitions=4) as (kv, ts):
+        for name in ("invoice:7", "é%", "a{", "b"):
+            async with Lock(kv, name) as held:
+                before = held.fencing_token
+                assert await ts("new Lock(kv, name, {waitMs: 0}).acquire()", name=name) is None
+                assert await kv.partition(name).revision() == before, "a refusal writes nothing"
+                taking = "(globalThis.held = await new Lock(kv, name).acquire()).fencingToken"
+                waiter = asyncio.create_task(ts(taking, name=name))
+                await until_waiting(Lock(kv, name), 1)
+            assert int(await waiter) > before
+            assert await Lock(kv, name, wait=0).acquire() is None
+            await ts("held.check(kv.atomic()).put(name, 1).commit()", name=name)
+            await ts("(async () => { await using same = held; })()")
+        assert not await kv.list("lock:")
+
+
+SILENT_WATCH = """(async () => {
+    const deaf = Object.create(kv);
+    deaf.watch = async function* ({signal}) {
+        await new Promise((resolve) => signal.addEventListener('abort', resolve));
+    };
+    const first = await new Lock(kv, 'a', {ttlMs: 3_600_000}).acquire();
+    const waiter = new Lock(deaf, 'a', {waitMs: waitMs || undefined}).run(() => 'served');
+    while ((await kv.list({prefix: 'lock:'})).entries.length < 2);
+    if (waitMs) deaf.ttl = () => new Promise(() => {});
+    await first.release();
+    return waiter;
+})()"""
+CROWDED = """new Lock(kv, 'a', {ttlMs: 3000}).run(async () => {
+    const {promise, resolve} = Promise.withResolvers(), {calls} = kv.space.connection;
+    const slow = Array.from({length: 100}, () => calls.run(() => promise));
+    setTimeout(resolve, 3500);
+    await Promise.all(slow);
+    return 'kept';
+})"""
+CLOSING = """(async () => {
+    const {promise, resolve} = Promise.withResolvers();
+    await using _ = kv;
+    new Lock(kv, 'a', {ttlMs: 3_600_000}).run(async ({signal}) => {
+        resolve();
+        await new Promise((stop) => signal.addEventListener('abort', () => setTimeout(stop, 20)));
+    }).catch(() => {});
+    await promise;
+})()"""
+
+
+async def test_a_lock_depends_neither_on_its_watch_nor_on_other_calls(
+    example: Path, node: SecuredNode
+) -> None:
+    async with both(example, node) as (kv, ts), asyncio.timeout(DEADLINE_SECONDS):
+        assert await ts(SILENT_WATCH, waitMs=0) == "served"
+        assert await ts(SILENT_WATCH, waitMs=700) == "served", "the store decides at the end"
+        assert await ts(CROWDED) == "kept"
+        await ts(CLOSING)
+        assert not await kv.list("lock:")
 
 
 async def test_a_holder_renews_its_lock_and_learns_of_its_loss(

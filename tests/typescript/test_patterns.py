@@ -69,6 +69,18 @@ async def rate_limits(kv: KV, ts: TypeScript, text: str) -> None:
         *(ours.check(text) for _ in range(10)),
     )
     assert sum(map(bool, decisions)) == 15
+    large = await ts(f"{theirs}.check(text, 16)", text=text)
+    assert (large["allowed"], large["isTooLarge"], large["retryAfterMs"]) == (
+        False,
+        True,
+        3_600_000,
+    )
+    await ours.reset(text)
+    first, second = await ours.check(text, 5), await ts(f"{theirs}.check(text, 6)", text=text)
+    assert await ours.adjust(second["receipt"], -4)
+    assert not await ts(f"{theirs}.adjust(receipt, -1)", receipt=second["receipt"])
+    await ts(f"kv.transaction((txn) => {theirs}.adjustIn(txn, receipt, -9))", receipt=first.receipt)
+    assert (await ours.peek(text)).remaining == 13
 
 
 async def unique_values(kv: KV, ts: TypeScript, text: str) -> None:

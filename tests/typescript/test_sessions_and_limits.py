@@ -60,7 +60,7 @@ async def test_rate_limits(example: Path, node: SecuredNode) -> None:
     limiter = "new RateLimiter(kv, 'a', {limit: 1, windowMs: 900_000 + n})"
     async with both(example, node) as (_, ts):
         assert [await ts(f"{limiter}.allow('ann')", n=0) for _ in "ab"] == [True, False]
-        assert len(await ts(f"{limiter}.check('ann')", n=0)) == 6
+        assert len(await ts(f"{limiter}.check('ann')", n=0)) == 8
         with pytest.raises(Thrown, match="above 10,000"):
             await ts("new RateLimiter(kv, 'a', {limit: 20_000, windowMs: 1})")
         # Each customer can have another window, but not each request.

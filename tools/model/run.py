@@ -3,6 +3,7 @@
 import operator
 from collections.abc import Callable
 from dataclasses import replace
+from fractions import Fraction
 from typing import TYPE_CHECKING, Any, Final
 
 from kvorumpb.v1.command_pb2 import (
@@ -17,6 +18,7 @@ from kvorumpb.v1.command_pb2 import (
     OperationError,
     OperationResult,
     PutOperation,
+    RateLimit,
     RateLimitOperation,
     Record,
     TouchOperation,
@@ -31,11 +33,12 @@ from tools.model.cells import (
     Violated,
     within,
 )
-from tools.model.rate_limits import has_room, taken
+from tools.model.rate_limits import Events, Taken, adjusted, has_room, taken
 
 if TYPE_CHECKING:
     from tools.model.store import Model
 
+_MARKERS = b"\0adjusted:"
 _COMPARISONS: Final[tuple[Callable[[Any, Any], bool], ...]] = (
     operator.eq,
     operator.ne,
@@ -82,6 +85,8 @@ class Run:
         if not has_range:
             return self._holds(check, self.model.live().get(check.key))
         cells = [cell for key, cell in self.model.live().items() if inside(key)]
+        if check.fewer_than:
+            return self._holds_for_few(check, cells)
         if condition == "exists":
             return bool(cells) == check.exists
         if not cells and check.empty_as_absent:
@@ -90,6 +95,15 @@ class Run:
             if count == self.model.bounds.range_records or not self.look():
                 raise Failed(OperationError.RANGE_TOO_LARGE)
             if not self._holds(check, cell):
+                return False
+        return True
+
+    def _holds_for_few(self, check: Check, cells: list[Cell]) -> bool:
+        left = check.fewer_than
+        for count, cell in enumerate(cells):
+            if count == self.model.bounds.range_records or not self.look():
+                raise Failed(OperationError.RANGE_TOO_LARGE)
+            if not (left := left - self._holds(check, cell)):
                 return False
         return True
 
@@ -401,19 +415,37 @@ class Run:
             state = None if limit.reset else self.limits.get(limit.key)
             # Expired counts and counts of another algorithm are ignored.
             counts = state and state.algorithm == limit.algorithm and state.expire_time_ms > now
-            held[limit.key] = state.times if state and counts else ()
-        allowed = all(has_room(limit, held[limit.key], now) for limit in request.limits)
-        result.rate_limit.allowed = allowed
-        for limit in request.limits:
-            result.rate_limit.states.add(allowed=has_room(limit, held[limit.key], now))
-            state = self.limits.get(limit.key)
-            # The sweep deletes expired states.
-            forgets = limit.reset and state is not None and state.expire_time_ms > now
-            if allowed and (limit.cost or forgets):
-                self.limits.pop(limit.key, None)
-                if limit.cost:
-                    times = (*held[limit.key], *[now] * limit.cost)
-                    self.limits[limit.key] = taken(limit, times)
+            held[limit.key] = state.events if state and counts else ()
+        rooms = [
+            has_room(limit, held[limit.key], now) and not self._is_repeated(limit)
+            for limit in request.limits
+        ]
+        if request.required and not all(rooms):
+            raise Failed(OperationError.RATE_LIMITED)
+        result.rate_limit.allowed = all(rooms)
+        for limit, room in zip(request.limits, rooms, strict=True):
+            result.rate_limit.states.add(allowed=room)
+            if all(rooms):
+                self._take(limit, held[limit.key], now)
+
+    def _is_repeated(self, limit: RateLimit) -> bool:
+        marker = self.limits.get(_MARKERS + limit.adjustment.id)
+        return marker is not None and marker.expire_time_ms > self.model.log_time_ms
+
+    def _take(self, limit: RateLimit, events: Events, now: int) -> None:
+        if limit.HasField("adjustment"):
+            forgotten_ms = now + max(2 * limit.window_ms, 600_000)
+            self.limits[_MARKERS + limit.adjustment.id] = Taken(limit.algorithm, (), forgotten_ms)
+            events = adjusted(limit, events, now)
+        elif limit.cost:
+            events = (*events, (now, Fraction(limit.cost)))
+        elif not limit.reset:
+            return
+        after, before = taken(limit, events, now), self.limits.get(limit.key)
+        if after.expire_time_ms > now:
+            self.limits[limit.key] = after
+        elif before is not None and before.expire_time_ms > now:  # Sweeps delete expired states.
+            del self.limits[limit.key]
 
 
 def _is_integer(value: bytes) -> bool:

@@ -44,11 +44,16 @@ def check_range(
     value: Any = ANY_VALUE,
     compare: Comparison = "==",
     empty_as_absent: bool = False,
+    fewer_than: int | None = None,
     codec: Codec[Any],
     **conditions: object,
 ) -> Check:
     """Return a check of all records in a range, otherwise like `check_key`."""
     check = Check(range=selected, empty_as_absent=check_bool("empty_as_absent", empty_as_absent))
+    if fewer_than is not None:
+        if not check_count("fewer_than", fewer_than):
+            raise InvalidArgument("fewer_than must be at least 1")
+        check.fewer_than = fewer_than
     conditions["value"] = None if value is ANY_VALUE else encode_value(value, codec, selected.start)
     _set_condition(check, f"the check of {describe_range(selected)}", conditions, compare)
     return check
@@ -59,8 +64,10 @@ def conflict(check: Check, position: int) -> Conflict:
     is_range = check.HasField("range")
     key = decode_key(check.range.start if is_range else check.key)
     where = describe_range(check.range) if is_range else repr(key)
+    few = check.fewer_than
+    why = f"at least {few:,} records meet its condition" if few else _failure(check)
     return Conflict(
-        f"the check of {where} did not hold: {_failure(check)}; nothing was written",
+        f"the check of {where} did not hold: {why}; nothing was written",
         check=position,
         key=key,
         range=(key, decode_key(check.range.end)) if is_range else None,

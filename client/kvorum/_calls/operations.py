@@ -4,6 +4,7 @@ The methods of the store, `Atomic` and `Transaction` all use the same functions.
 arguments before anything is sent.
 """
 
+import math
 from collections.abc import Iterable, Sequence
 from typing import Any, Final, Literal
 
@@ -13,6 +14,7 @@ from kvorum._base.protocol.record_keys import collection_of
 from kvorum._calls.arguments import (
     check_amount,
     check_bool,
+    check_integer,
     check_lease,
     check_limit,
     check_past_revision,
@@ -225,13 +227,15 @@ def persist(key: Key) -> pb.Operation:
     return pb.Operation(touch=pb.TouchOperation(key=encode_key(key)))
 
 
-def rate_limit(rules: Sequence[RateLimit]) -> pb.Operation:
+def rate_limit(rules: Sequence[RateLimit], *, required: bool = False) -> pb.Operation:
     if not rules:
         raise InvalidArgument("rate_limit takes at least one RateLimit")
     _check_limit("the number of rate limits", "MAX_RATE_LIMITS", limits.MAX_RATE_LIMITS, len(rules))
     operation = pb.RateLimitOperation(limits=[_encode_limit(rule) for rule in rules])
     if len(set(map(qualified_key, operation.limits))) < len(rules):
         raise InvalidArgument("two rate limits have the same key: each needs its own key")
+    if required and any(rule.cost or rule.adjustment for rule in rules):  # Others always pass.
+        operation.required = True
     return pb.Operation(rate_limit=operation)
 
 
@@ -328,19 +332,19 @@ def _read_list(
 def read_rate_limit(result: pb.RateLimitResult) -> RateLimitResult:
     return RateLimitResult(
         allowed=result.allowed,
-        states=tuple(
-            RateLimitState(
-                allowed=state.allowed,
-                remaining=state.remaining,
-                retry_after=to_seconds(state.retry_after_ms),
-                reset_after=to_seconds(state.reset_after_ms),
-                # Missing in answers to retried writes.
-                more_after=to_seconds(
-                    state.more_after_ms or state.retry_after_ms or state.reset_after_ms
-                ),
-            )
-            for state in result.states
-        ),
+        states=tuple(map(_read_limit_state, result.states)),
+    )
+
+
+def _read_limit_state(state: pb.RateLimitState) -> RateLimitState:
+    is_too_large = (retry_ms := state.retry_after_ms) == limits.MAX_INTEGER
+    return RateLimitState(
+        allowed=state.allowed,
+        remaining=state.remaining,
+        retry_after=math.inf if is_too_large else to_seconds(retry_ms),
+        reset_after=to_seconds(reset_ms := state.reset_after_ms),
+        # Missing in answers to retried writes.
+        more_after=to_seconds(state.more_after_ms or min(retry_ms, reset_ms) or reset_ms),
     )
 
 
@@ -437,21 +441,26 @@ def _encode_limit(rule: object) -> pb.RateLimit:
         what += " with sliding_log (larger ones need sliding_counter or gcra)"
         _check_limit(what, "MAX_SLIDING_LOG_LIMIT", limits.MAX_SLIDING_LOG_LIMIT, rule.limit)
     _check_limit(what, "MAX_RATE_LIMIT", limits.MAX_RATE_LIMIT, rule.limit)
-    _check_count(f"the cost of {rule.key!r}", rule.cost, 0, rule.limit)
+    _check_count(f"the cost of {rule.key!r}", rule.cost, 0)
     if rule.burst is not None:
         if rule.algorithm != "gcra":
             raise InvalidArgument(f"the rate limit {rule.key!r} cannot have a burst: only gcra can")
         _check_count(f"the burst of {rule.key!r}", rule.burst, 1, rule.limit)
-        _check_count(f"the cost of {rule.key!r} in one burst", rule.cost, 0, rule.burst)
-    return pb.RateLimit(
+    limit = pb.RateLimit(
         key=encode_key(rule.key),
         algorithm=_ALGORITHMS[rule.algorithm],
         limit=rule.limit,
         window_ms=window_to_milliseconds(rule.window),
-        cost=rule.cost,
+        cost=min(rule.cost, limits.MAX_INTEGER),
         burst=rule.burst or 0,
         reset=bool(rule.reset),
     )
+    if (given := rule.adjustment) is not None:
+        limit.adjustment.id = given.id
+        limit.adjustment.taken_at_ms = check_integer("the time of the check", given.taken_at_ms)
+        limit.adjustment.taken = check_integer("the cost of the check", given.taken)
+        limit.adjustment.amount = check_integer("the amount", given.amount)
+    return limit
 
 
 def _check_count(what: str, number: object, least: int, most: int | None = None) -> None:

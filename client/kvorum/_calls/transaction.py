@@ -15,7 +15,7 @@ from kvorum.codecs import Codec, Key, Typed, ValueType, codec_of, decode_entry, 
 from kvorum.durations import Duration
 from kvorum.entry import Entry, IndexEntry, Page
 from kvorum.errors import InvalidArgument
-from kvorum.model import LeaseOrId
+from kvorum.model import LeaseOrId, RateLimit
 from kvorumpb.v1.command_pb2 import Operation, Record
 
 T = TypeVar("T")
@@ -187,6 +187,13 @@ class Transaction:
                 prefix, values, ttl=ttl, max_length=max_length, status=None, codec=codec
             )
         )
+
+    def rate_limit(self, *rules: RateLimit, required: bool = True) -> None:
+        """Take from rate limits with the commit, like `Atomic.rate_limit`.
+
+        If a limit has no room, the transaction raises `RateLimited`, and does not run again.
+        """
+        self._attempt.append(operations.rate_limit(rules, required=required))
 
     def use_headroom(self) -> None:
         """Let a full store accept the commit of this attempt, like `Atomic.use_headroom`."""

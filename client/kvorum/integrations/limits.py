@@ -179,7 +179,7 @@ class _Windows:
             transaction = (
                 kv.atomic()
                 .check(reset_key, revision=revision)
-                .rate_limit(RateLimit(name, limit, expiry, cost=cost, reset=reset))
+                .rate_limit(RateLimit(name, limit, expiry, cost=cost, reset=reset), required=False)
             )
             if reset:
                 transaction.delete(self._counts + part).delete_range(f"{self._counts}{part}:")

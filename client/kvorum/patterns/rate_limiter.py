@@ -6,11 +6,16 @@ Rate limits are not records: `list` does not return them, and they have no histo
 deletes them when their events no longer count.
 
 Rule of this file: the store counts events and measures time. The client only waits.
+
+A *receipt* describes an allowed check, so that the store needs no state for checks that are never
+adjusted. Its form is `RANDOM:LOG_TIME_MS:COST:ALGORITHM:WINDOW_MS:KEY`.
 """
 
 import math
+import os
+import re
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from random import SystemRandom
 from typing import Final
@@ -19,16 +24,20 @@ from kvorum import keys
 from kvorum.durations import Duration, to_milliseconds, to_seconds, window_to_milliseconds
 from kvorum.errors import InvalidArgument
 from kvorum.kv import KV
-from kvorum.model import Algorithm, RateLimit, RateLimitState
-from kvorum.patterns.shared.arguments import Id, check_id, check_type
+from kvorum.model import Adjustment, Algorithm, RateLimit, RateLimitState
+from kvorum.patterns.counter import Adding
+from kvorum.patterns.shared.arguments import Id, check_id, check_text, check_type, check_writes
 from kvorum.patterns.shared.computed_windows import windows_of
-from kvorum.toolkit import check_store, sleep_while_open
+from kvorum.toolkit import check_partition_of_writes, check_store, sleep_while_open
 from kvorum.toolkit._inner import monotonic
 
 _FIRST_JITTER_SECONDS: Final = 0.01
 """The maximum that `acquire` adds to its first pause. It doubles with each refusal, because each
 one shows that other callers wait for the same moment."""
 _MAX_JITTER_SECONDS: Final = 1.0
+_RECEIPT: Final = re.compile(
+    "([0-9a-f]{24}):([0-9]{1,18}):([0-9]{1,18}):([^:]+:[^:]+):(.+)", re.DOTALL
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +83,14 @@ class RateDecision(RateStanding):
     retry_after: float
     """Seconds until the limit has room for the same cost. 0 if it had room."""
 
+    is_too_large: bool = field(default=False, kw_only=True)
+    """The cost is above the limit or the burst, so waiting does not help. `retry_after` is then one
+    window."""
+
+    receipt: str = field(default="", kw_only=True, repr=False, compare=False)
+    """Identifies this check for `RateLimiter.adjust`, in any process. Empty after a refusal. Do not
+    accept it from a client, who could raise the cost in it."""
+
 
 @dataclass(frozen=True, slots=True)
 class RateDecisions:
@@ -94,6 +111,11 @@ class RateDecisions:
     def retry_after(self) -> float:
         """Seconds until all limits have room. 0 if they had room."""
         return max(decision.retry_after for decision in self.decisions)
+
+    @property
+    def is_too_large(self) -> bool:
+        """Whether a limit can never allow its cost."""
+        return any(decision.is_too_large for decision in self.decisions)
 
     @property
     def tightest(self) -> RateDecision:
@@ -118,7 +140,7 @@ class RateLimiter:
       of the previous window were spread evenly.
     - "gcra": evenly spaced events after a `burst`, which is `limit` by default.
 
-    Cost: one round trip for each check, `peek` and `reset`. A refused check changes nothing.
+    Cost: one round trip for each check, `adjust`, `peek` and `reset`. A refusal writes nothing.
 
     Limiters with the same name count separately if their windows or algorithms differ. The window
     must therefore be constant. A window that is computed for each request would limit nothing, so a
@@ -144,6 +166,7 @@ class RateLimiter:
         self._algorithm = algorithm
         self._burst = burst
         self._windows = windows_of(kv, name, self.window)
+        self._counting = f"{algorithm}:{window_to_milliseconds(window)}"
         # Raise errors for an invalid limit now, and not at the first check.
         kv.atomic().rate_limit(self.rule("anybody", cost=0))
 
@@ -189,7 +212,7 @@ class RateLimiter:
     ) -> RateDecision:
         """Take `cost` for the identifier if there is room. Return the decision.
 
-        Raises `InvalidArgument` if the cost is higher than the limit can ever allow.
+        A cost that the limit can never allow gets a refusal with `is_too_large`.
         """
         decisions = await self.check_all([(self, identifier, cost)], timeout=timeout)
         return decisions.decisions[0]
@@ -206,7 +229,8 @@ class RateLimiter:
 
         `wait` limits the waiting (seconds, or a timedelta). The result is a refusal as soon as its
         `retry_after` is longer than the rest of this time. Callers are not served in order.
-        `timeout` applies to each check, and an error of `check` ends the waiting.
+        `timeout` applies to each check, and an error of `check` ends the waiting. Without `wait`,
+        a cost that the limit can never allow raises `InvalidArgument`.
         """
         end = math.inf if wait is None else monotonic()
         if wait:
@@ -215,7 +239,9 @@ class RateLimiter:
         while True:
             decision = await self.check(identifier, cost, timeout=timeout)
             spare = end - monotonic() - decision.retry_after
-            if decision or spare < 0:
+            if decision.is_too_large and wait is None:
+                raise InvalidArgument(f"the cost {cost:,} is more than {self!r} ever allows")
+            if decision or decision.is_too_large or spare < 0:
                 return decision
             extra = SystemRandom().uniform(0, min(jitter, spare))
             await sleep_while_open(self._kv, decision.retry_after + extra)
@@ -239,20 +265,44 @@ class RateLimiter:
         if any(limiter.kv is not kv for limiter, _, _ in checks):
             raise InvalidArgument("limiters that are checked together must use the same store")
         rules = [limiter.rule(identifier, cost) for limiter, identifier, cost in checks]
-        answer = await kv.atomic().rate_limit(*rules).commit(timeout=timeout)
+        answer = await kv.atomic().rate_limit(*rules, required=False).commit(timeout=timeout)
         [result] = answer.results
+        at_ms = round(answer.at.timestamp() * 1000)
         return RateDecisions(
             allowed=result.allowed,
             decisions=tuple(
                 RateDecision(
                     *_standing_fields(limiter, state, answer.at),
                     state.allowed,
-                    state.retry_after,
+                    limiter.window if state.retry_after == math.inf else state.retry_after,
                     more_after=state.more_after,
+                    is_too_large=state.retry_after == math.inf,
+                    receipt=limiter._receipt(rule, at_ms) if result.allowed else "",  # noqa: SLF001 - of this class
                 )
-                for (limiter, _, _), state in zip(checks, result.states, strict=True)
+                for (limiter, _, _), rule, state in zip(checks, rules, result.states, strict=True)
             ),
         )
+
+    async def adjust(self, receipt: str, amount: int, *, timeout: float | None = None) -> bool:
+        """Correct the cost of an allowed check by `amount`. `receipt` is that of its decision.
+
+        A positive amount counts from now on. It may exceed the limit, and then delays later checks.
+        A negative amount gives back at most what the check has taken, and only what it still
+        occupies, so a late refund has no effect.
+
+        Each check can be adjusted once. Returns False, and changes nothing, if it was adjusted
+        before. The store remembers this for two windows, and for at least ten minutes.
+        """
+        rule = self._adjusting(receipt, amount)
+        return (await self._kv.rate_limit(rule, timeout=timeout)).allowed
+
+    def adjust_in(self, transaction: Adding, receipt: str, amount: int) -> None:
+        """Adjust as a part of a transaction: `kv.atomic()` or an attempt of `kv.transaction()`.
+
+        If the check was adjusted before, only the other writes take effect.
+        """
+        check_partition_of_writes(self._kv, check_writes(transaction))
+        transaction.rate_limit(self._adjusting(receipt, amount), required=False)
 
     async def peek(self, identifier: Id, *, timeout: float | None = None) -> RateStanding:
         """Return the state of the limit without taking anything. It is true if it has room."""
@@ -264,6 +314,21 @@ class RateLimiter:
     async def reset(self, identifier: Id, *, timeout: float | None = None) -> None:
         """Forget the events of the identifier."""
         await self._kv.rate_limit(self.rule(identifier, cost=0, reset=True), timeout=timeout)
+
+    def _receipt(self, rule: RateLimit, at_ms: int) -> str:
+        return f"{os.urandom(12).hex()}:{at_ms}:{rule.cost}:{self._counting}:{rule.key!s}"
+
+    def _adjusting(self, receipt: str, amount: int) -> RateLimit:
+        if not check_text("the receipt", receipt):
+            raise InvalidArgument("a refused check has taken nothing, so it cannot be adjusted")
+        found = _RECEIPT.fullmatch(receipt)
+        if not found or found[4] != self._counting or not found[5].startswith(self._prefix):
+            raise InvalidArgument(
+                f"this is no receipt of {self!r}: pass `decision.receipt` of a check with the same"
+                " name, window and algorithm"
+            )
+        adjustment = Adjustment(bytes.fromhex(found[1]), int(found[2]), int(found[3]), amount)
+        return replace(self.rule("", cost=0), key=found[5], adjustment=adjustment)
 
     def __repr__(self) -> str:
         return f"<RateLimiter {self._name}: {self._limit} in {self._window}, {self._algorithm}>"

@@ -174,7 +174,7 @@ export function checkMessage(given: any, message: any, path: string): void {
         `unknown field "${name}" in ${path}: use ${Object.keys(message).join(", ")}`,
       );
     }
-    if (BYTES.has(name) || path === "values") {
+    if (BYTES.has(name) || path === "values" || (path === "adjustment" && name === "id")) {
       if (!ArrayBuffer.isView(value)) throw wrongType(`a Buffer as "${name}" of ${path}`, value);
     } else if (typeof message[name] === "object") {
       checkMessage(value, message[name], isList ? path : name);

@@ -54,7 +54,7 @@ import {
 import { dropsEntries, IndexedKeys } from "./indexed-keys.js";
 import { typeOf } from "./json.js";
 import { Limits } from "./limits.js";
-import { Namespace } from "./namespace.js";
+import { type Leasing, Namespace } from "./namespace.js";
 import { complete, type Options } from "./options.js";
 import { keyOfPrefix, keyOfRange, partitionOf, partitionOfAll } from "./partitions.js";
 import { REPEATED } from "./session.js";
@@ -132,9 +132,11 @@ const isRequest = (given: any) =>
  */
 const dropped = new FinalizationRegistry((connection: Connection) => void connection.close());
 
-export class Kvorum {
+export class Kvorum implements AsyncDisposable {
   /** Only for the package: the timeout and the signal of a result of `within`. */
   readonly limits?: Limits;
+  /** Only for the package: the options of a result of `forLease`. */
+  readonly leasing?: Leasing;
   /** Only for `Collection`. */
   readonly indexedKeys = new IndexedKeys();
   /** Only for the package. */
@@ -207,6 +209,16 @@ export class Kvorum {
     const hasOptions =
       typeOf(given) === "Object" && Object.keys(given).some((name) => /^timeout/i.test(name));
     return this.connection.close(hasOptions ? CLOSE(given).timeoutMs : undefined);
+  }
+
+  /** Closes the client at the end of a block with `await using`. */
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.close();
+  }
+
+  /** Only for patterns: returns a client for the writes to the record of a lease. */
+  forLease(leasing: Leasing): Kvorum {
+    return Object.assign(Object.create(this), { leasing: { ...this.leasing, ...leasing } });
   }
 
   /** Only for patterns: returns a client whose calls share one timeout, which begins now. */
@@ -415,7 +427,7 @@ export class Kvorum {
       }
       if (add && add.amount == null) throw new TypeError("add needs an amount");
       if (touch && touch.ttlMs == null) throw new TypeError("touch needs ttlMs: 0n for no expiry");
-      if (rateLimit?.limits?.some(({ cost, reset }) => cost == null && !reset)) {
+      if (rateLimit?.limits?.some((one) => one.cost == null && !one.reset && !one.adjustment)) {
         throw new TypeError("a rate limit needs a cost: usually 1n, or 0n to read its state");
       }
       this.indexedKeys.check(step);
@@ -423,7 +435,7 @@ export class Kvorum {
     }
     const isRead = steps.every((step) => step.get || step.list || step.getLease);
     return this.within(limits).send(request.transaction!, async (limits) => {
-      if (!isRead) return this.space.write(request, useHeadroom, limits);
+      if (!isRead) return this.space.write(request, useHeadroom, limits, this.leasing);
       const partition = (count: number) => partitionOfAll(request.transaction!, count);
       return (await this.space.read(KVService.txn, request, partition, limits)).result!;
     });

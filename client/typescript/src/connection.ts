@@ -29,6 +29,8 @@ const MAX_WAITING_SHARE = 0.8;
 /** While the nodes elect a leader, a retry waits up to this time, and looks this often. */
 const ELECTION_WAIT_MS = 2_000;
 const ELECTION_LOOK_MS = 50;
+/** How long `close` waits for the holders of locks, whose signals it has aborted. */
+const HOLDERS_WAIT_MS = 2_000;
 
 const closed = (mayBeApplied = false) =>
   clientError("CLOSED", "the client is closed", { mayBeApplied });
@@ -53,6 +55,8 @@ export interface Way {
   timeoutMs?: number;
   /** The group of a partition, to which the call goes on a stream. */
   group?: string;
+  /** The call does not wait behind the other calls of the client. */
+  isUrgent?: boolean;
 }
 
 export class Connection {
@@ -66,6 +70,7 @@ export class Connection {
   private readonly partitions = new Map<string, Nodes>();
   private readonly dialer: Dialer;
   private readonly calls = new Semaphore(MAX_CONCURRENT_CALLS);
+  private readonly holders = new Set<Promise<void>>();
   private breaker?: CircuitBreaker;
   private hasAnswered = false;
   /** The newest failure of the kind that calls retry, and the time of the newest retry. */
@@ -112,7 +117,7 @@ export class Connection {
     const timeoutMs = Math.max(this.timeoutMs, way.timeoutMs ?? 0);
     if (this.breaker) await this.admit();
     // The calls ahead of this one have earlier deadlines. If they may not, client.ts has a timer.
-    return this.calls.run(async () => {
+    const work = async () => {
       if (this.breaker) await this.admit(); // It may have opened while this call was waiting.
       if (performance.now() - began > timeoutMs * MAX_WAITING_SHARE) throw notSent();
       try {
@@ -123,12 +128,23 @@ export class Connection {
         if (isTimeout(error)) void this.breaker?.onTimeout(error, began);
         throw error;
       }
-    });
+    };
+    return this.calls.run(work, way.isUrgent);
   }
 
   /** Throws after `close`. `call` does not, because a started write may need several calls. */
   checkOpen(): void {
     if (this.closing) throw closed();
+  }
+
+  /** Lets `close` wait a moment, until the returned function is called. */
+  delayClose(): () => void {
+    const { promise, resolve } = Promise.withResolvers<void>();
+    this.holders.add(promise);
+    return () => {
+      this.holders.delete(promise);
+      resolve();
+    };
   }
 
   /** Disconnects as soon as the calls in progress have ended, or ends them after `timeoutMs`. */
@@ -137,11 +153,18 @@ export class Connection {
     // The calls keep the program running, so this timer need not.
     if (timeoutMs <= MAX_TIMER_MS) setTimeout(() => this.disconnect(), timeoutMs).unref();
     return (this.closing ??= (async () => {
+      if (this.holders.size) await this.waitForHolders(Math.min(HOLDERS_WAIT_MS, timeoutMs));
       // The next call of a started write follows its last one in the same turn of the event loop.
       do await this.calls.idle().then(() => nextTurn());
       while (!this.calls.isIdle);
       this.disconnect();
     })());
+  }
+
+  private async waitForHolders(ms: number): Promise<void> {
+    const timer = new AbortController();
+    await Promise.race([Promise.all(this.holders), sleep(ms, undefined, timer)]);
+    timer.abort();
   }
 
   private disconnect(): void {

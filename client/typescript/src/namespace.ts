@@ -23,6 +23,14 @@ function dropped(namespace: string, mayBeApplied = false) {
 
 const timeoutOf = (limits?: Limits) => (limits?.end === undefined ? undefined : limits.leftMs);
 
+/** What is special about the writes to the record of a lock or of another lease. */
+export interface Leasing {
+  /** The partition, if the ranges of the transaction do not select it. */
+  partition?: number;
+  /** A renewal does not wait behind other calls. A release can begin while the client closes. */
+  purpose?: "renewal" | "release";
+}
+
 /** Ends a shared step for which no call waits any more. */
 class Abandoned extends Error {}
 
@@ -120,15 +128,20 @@ export class Namespace {
   }
 
   /** A full store accepts the write with `useHeadroom`, at the second attempt. */
-  write(request: TxnRequest, useHeadroom: boolean, limits?: Limits): Promise<TransactionResult> {
+  write(
+    request: TxnRequest,
+    useHeadroom: boolean,
+    limits?: Limits,
+    leasing?: Leasing,
+  ): Promise<TransactionResult> {
     const turn = this.order.begin(request.transaction!);
     const work = async () => {
       try {
-        await this.ready(limits);
-        return await this.send(request, turn, limits);
+        if (leasing?.purpose !== "release") await this.ready(limits);
+        return await this.send(request, turn, limits, leasing);
       } catch (error) {
         if (!useHeadroom || !isRefusal(error, "QUOTA_EXCEEDED")) throw error;
-        return await this.send({ ...request, useHeadroom }, turn, limits);
+        return await this.send({ ...request, useHeadroom }, turn, limits, leasing);
       } finally {
         this.order.end(turn);
       }
@@ -136,15 +149,21 @@ export class Namespace {
     return limits ? limits.race(work(), () => turn.isInDoubt) : work();
   }
 
-  private async send(request: TxnRequest, turn: Turn, limits?: Limits): Promise<TransactionResult> {
+  private async send(
+    request: TxnRequest,
+    turn: Turn,
+    limits?: Limits,
+    leasing?: Leasing,
+  ): Promise<TransactionResult> {
     // The streams of all partitions would need many connections. So only the writes that would
     // otherwise wait for each other get one.
     const needsStream = this.partitions > 1 && turn.needsLane;
-    const partition = needsStream
-      ? partitionOfAll(request.transaction!, this.partitions)
-      : undefined;
+    const partition =
+      leasing?.partition ??
+      (needsStream ? partitionOfAll(request.transaction!, this.partitions) : undefined);
     const namespace = this.reference(partition);
-    const way: Way = { turn, group: partition === undefined ? undefined : namespace };
+    const group = needsStream && partition !== undefined ? namespace : undefined;
+    const way: Way = { turn, group, isUrgent: leasing?.purpose === "renewal" };
     for (;;) {
       let registration: Promise<bigint> | undefined;
       const register = () => (registration = this.clientId ??= this.register());

@@ -1,7 +1,7 @@
 // A store for express-rate-limit. As in its own stores, a window begins with its first request.
 //
-// A RateLimiter cannot take back a request, which `skipSuccessfulRequests` needs. This store counts
-// in records that expire with their window.
+// `skipSuccessfulRequests` takes back a request without the receipt that a RateLimiter needs. This
+// store counts in records that expire with their window.
 import { checkClient, positive } from "./arguments.js";
 import type { Kvorum } from "./client.js";
 import { below, checkName } from "./encoding.js";

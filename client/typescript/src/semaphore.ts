@@ -20,10 +20,11 @@ export class Semaphore {
     if (!this.isIdle) await new Promise<void>((resolve) => this.idleWaiters.push(resolve));
   }
 
-  async run<T>(work: () => Promise<T>): Promise<T> {
+  /** Urgent work has as many places again, and otherwise waits at the front. */
+  async run<T>(work: () => Promise<T>, isUrgent = false): Promise<T> {
     this.unfinished++;
-    if (this.running < this.limit) this.running++;
-    else await new Promise<void>((resolve) => this.waiters.push(resolve));
+    if (this.running < (isUrgent ? 2 * this.limit : this.limit)) this.running++;
+    else await new Promise<void>((resolve) => this.waiters[isUrgent ? "unshift" : "push"](resolve));
     try {
       return await work();
     } finally {

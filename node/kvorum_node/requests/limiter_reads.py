@@ -43,13 +43,13 @@ def _decide(
 ) -> TransactionResult | None:
     states, is_refused, has_cost = [], False, False
     for limit in asked:
-        if limit.reset:
+        if limit.reset or limit.HasField("adjustment"):
             return None
         state = applied_state(machine.tables, limit)
         states.append((limit, state))
         is_refused = is_refused or is_exhausted(limit, state, now_ms)
         has_cost = has_cost or limit.cost != 0
-    if has_cost and not is_refused:
+    if has_cost and (not is_refused or request.transaction.operations[0].rate_limit.required):
         return None
     validate_transaction(request)
     if request.HasField("origin"):

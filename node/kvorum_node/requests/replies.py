@@ -21,6 +21,7 @@ from kvorum.errors import (
     Overloaded,
     PermissionDenied,
     RangeTooLarge,
+    RateLimited,
     ResultForgotten,
     ResultTooLarge,
     StreamEnded,
@@ -54,6 +55,7 @@ _OPERATION_ERRORS: dict[int, type[KvorumError]] = {
     OperationError.TOO_MANY_LEASE_KEYS: LimitExceeded,
     OperationError.LEASE_DENIED: PermissionDenied,
     OperationError.RECORD_OF_COLLECTION: InvalidArgument,
+    OperationError.RATE_LIMITED: RateLimited,
     OperationError.STREAM_ENDED: StreamEnded,
     OperationError.NOT_A_STREAM: OperationFailed,
 }
@@ -138,11 +140,20 @@ def _error_of(error: OperationError, allowed: Permissions) -> KvorumError:
         case OperationError.COMPACTED | OperationError.FUTURE_REVISION:
             name = "oldest_revision" if kind is Compacted else "newest_revision"
             return kind(error.message, revision=error.revision, **{name: error.readable_revision})
-        case OperationError.OUT_OF_BOUNDS:
-            confirmed = {"has_ttl": "true"} if error.has_ttl else {}
-            return kind(error.message, operation=error.operation, value=error.value, **confirmed)
         case _:
-            return kind(error.message, operation=error.operation)
+            return kind(error.message, operation=error.operation, **_details_of(error))
+
+
+def _details_of(error: OperationError) -> dict[str, int | str]:
+    match error.reason:
+        case OperationError.OUT_OF_BOUNDS if error.has_ttl:
+            return {"value": error.value, "has_ttl": "true"}
+        case OperationError.OUT_OF_BOUNDS:
+            return {"value": error.value}
+        case OperationError.RATE_LIMITED:
+            return {"retry_after_ms": error.value}
+        case _:
+            return {}
 
 
 def _text(data: bytes) -> str:

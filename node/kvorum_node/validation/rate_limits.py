@@ -1,7 +1,6 @@
 """Validates rate limits before they are proposed.
 
-machine/transactions/rate_limits.py can apply every rate limit that passes. In particular,
-the cost is never above the capacity of the limit.
+machine/transactions/rate_limits.py can apply every rate limit that passes.
 """
 
 from typing import Final
@@ -18,6 +17,7 @@ _LARGEST: Final[dict[RateLimit.Algorithm.ValueType, str]] = {
     RateLimit.GCRA: "MAX_RATE_LIMIT",
 }
 """The name of the maximum in kvorum.limits, by algorithm."""
+_ID_BYTES: Final = 32
 
 
 def validate_rate_limit(operation: RateLimitOperation, where: str, taken: set[bytes]) -> None:
@@ -48,6 +48,8 @@ def validate_rate_limit(operation: RateLimitOperation, where: str, taken: set[by
         taken.add(key)
         _validate_setting(limit)
         _validate_cost(limit)
+        if limit.HasField("adjustment"):
+            _validate_adjustment(limit)
 
 
 def _validate_key(key: bytes, where: str) -> None:
@@ -98,7 +100,6 @@ def _validate_setting(limit: RateLimit) -> None:
 
 
 def _validate_cost(limit: RateLimit) -> None:
-    capacity = limit.limit
     if limit.burst:
         if limit.algorithm != RateLimit.GCRA:
             raise InvalidArgument(
@@ -110,17 +111,21 @@ def _validate_cost(limit: RateLimit) -> None:
                 f"the rate limit {shown(limit.key)} has a burst of {limit.burst:,}: give 1 to its"
                 f" limit, {limit.limit:,}, or 0 for the limit"
             )
-        capacity = limit.burst
     if limit.cost < 0:
         raise InvalidArgument(
             f"the cost {limit.cost} at the rate limit {shown(limit.key)} is negative: give at"
             " least 1, or 0 to read the state of the limit"
         )
-    if limit.cost > capacity:
-        raise InvalidArgument(
-            f"the cost {limit.cost:,} is more than the rate limit {shown(limit.key)} ever allows at"
-            f" once, which is {capacity:,}: split it"
-        )
+
+
+def _validate_adjustment(limit: RateLimit) -> None:
+    adjustment, what = limit.adjustment, f"the adjustment of the rate limit {shown(limit.key)}"
+    if limit.cost or limit.reset:
+        raise InvalidArgument(f"{what} has a cost or a reset: leave them out")
+    if not 0 < len(adjustment.id) <= _ID_BYTES:
+        raise InvalidArgument(f"{what} needs an id of 1 to {_ID_BYTES} bytes")
+    if adjustment.taken < 0 or adjustment.taken_at_ms < 0:
+        raise InvalidArgument(f"{what} needs the cost and the log time of the request")
 
 
 def _exceeded(message: str, limit: str, actual: int) -> LimitExceeded:

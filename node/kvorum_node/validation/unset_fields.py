@@ -43,7 +43,10 @@ def _find_unset(operation: Operation) -> str | None:
             return "has no range.end, so it would delete up to the last key"
         case "delete_range" if not operation.delete_range.range.start:
             return "has no range.start, so it would delete from the first key on"
-        case "rate_limit" if not all(one.cost or one.reset for one in operation.rate_limit.limits):
+        case "rate_limit" if not all(
+            one.cost or one.reset or one.HasField("adjustment")
+            for one in operation.rate_limit.limits
+        ):
             return "has a rate limit without a cost, which would allow everything"
         case "touch" if not operation.touch.ttl_ms:
             return "has no ttl_ms, so it would remove the expiry"

@@ -159,8 +159,24 @@ def _validate_checks(checks: Iterable[Check]) -> None:
                 )
             case unexpected:
                 assert_never(unexpected)
-        if check.comparison or check.empty_as_absent:
-            _validate_comparison(position, where, check)
+        if check.comparison or check.empty_as_absent or check.fewer_than:
+            _validate_options(position, where, check)
+
+
+def _validate_options(position: int, where: str, check: Check) -> None:
+    if check.comparison or check.empty_as_absent:
+        _validate_comparison(position, where, check)
+    if check.fewer_than:
+        _validate_fewer_than(position, check)
+
+
+def _validate_fewer_than(position: int, check: Check) -> None:
+    counts = check.HasField("range") and not check.HasField("unchanged_since")
+    if check.fewer_than < 0 or check.empty_as_absent or not counts:
+        raise InvalidArgument(
+            f"check {position} has fewer_than: give a positive number and a range, and leave out"
+            " unchanged_since and empty_as_absent"
+        )
 
 
 def _validate_comparison(position: int, where: str, check: Check) -> None:

@@ -194,6 +194,13 @@ async def test_calls_and_rate_limits_outlast_an_upgrade(
                 if name == second:  # A new node leads, and an old one would stop at an append.
                     with pytest.raises(FeatureUnavailable, match=f"{last} needs an update"):
                         await chat.append(1)
+                    for call in (
+                        partial(daily.adjust, (await daily.check("bob")).receipt, -1),
+                        kv.atomic().rate_limit(daily.rule("eve")).commit,
+                        kv.atomic().check_range("a", exists=True, fewer_than=2).delete("a").commit,
+                    ):
+                        with pytest.raises(FeatureUnavailable):
+                            await call()
         await chat.append(1)
         await Stream(kv.namespace("parts"), "chat").append(1)
         assert await RateLimiter(kv, "api", limit=3, window=0.001).check("ann")

@@ -58,6 +58,10 @@ ADDED = {
     levels.STREAMS: {
         "Command": "guards_records",
         "PutOperation": "drop_index_entries",
+        "Check": "fewer_than",
+        "RateLimitOperation": "required",
+        "RateLimit": "adjustment",
+        "Adjustment": "id taken_at_ms taken amount",
         "Operation": "append",
         "AppendOperation": "prefix values ttl_ms max_length status",
         "Status": "WRITING ENDED",

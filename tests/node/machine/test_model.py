@@ -125,7 +125,7 @@ limit = st.builds(
     ),
     limit=st.just(3),
     window_ms=st.just(10),
-    cost=st.integers(0, 3),
+    cost=st.integers(0, 4),
     reset=st.sampled_from((False, False, False, True)),
 )
 operations = st.one_of(
@@ -185,8 +185,9 @@ operations = st.one_of(
     ),
     st.builds(lambda **touch: Operation(touch=TouchOperation(**touch)), key=keys, ttl_ms=ttls),
     st.builds(
-        lambda some: Operation(rate_limit=RateLimitOperation(limits=some)),
-        st.lists(limit, min_size=1, max_size=2, unique_by=lambda one: one.key),
+        lambda **request: Operation(rate_limit=RateLimitOperation(**request)),
+        limits=st.lists(limit, min_size=1, max_size=2, unique_by=lambda one: one.key),
+        required=st.booleans(),
     ),
 )
 places = st.one_of(
@@ -211,7 +212,12 @@ conditions = st.one_of(
         empty_as_absent=st.booleans(),
     ),
 )
-checks = st.builds(lambda place, condition: Check(**place, **condition), places, conditions)
+checks = st.builds(
+    lambda place, condition, few: Check(**place, **condition, fewer_than=few),
+    places,
+    conditions,
+    st.sampled_from((0, 0, 0, 1, 2, 3)),
+)
 transactions = st.builds(
     Transaction,
     checks=st.lists(checks, max_size=2),
@@ -405,6 +411,24 @@ class Comparison(RuleBasedStateMachine):
         """Append to streams, of which a sweep may have deleted a part."""
         some = [Command(transaction=Transaction(operations=branch)) for branch in branches]
         self.apply([Command(sweep=Sweep(limit=swept)), *some], passed_ms)
+
+    @rule(
+        one=limit,
+        steps=st.lists(
+            st.tuples(st.integers(0, 3), st.integers(-3, 4), st.sampled_from((0, 1, 3, 8))),
+            max_size=6,
+        ),
+    )
+    def adjust(self, one: RateLimit, steps: list[tuple[int, int, int]]) -> None:
+        """Take from a limit three times, and adjust these requests in any order."""
+        requests = []
+        for passed_ms in (0, 1, 2):
+            self.apply([_limiting(one, cost=1)], passed_ms)
+            requests.append((b"%d" % len(self.log), self.model.log_time_ms))
+        for number, amount, passed_ms in steps:
+            name, time = requests[number % 3]
+            adjustment = {"id": name, "taken_at_ms": time, "taken": 1, "amount": amount}
+            self.apply([_limiting(one, adjustment=adjustment), _limiting(one, cost=1)], passed_ms)
 
     @rule(some=st.lists(places, min_size=1, max_size=3), passed_ms=st.sampled_from((0, 4, 30)))
     def check_recent_revisions(self, some: list[dict[str, Any]], passed_ms: int) -> None:
@@ -605,6 +629,12 @@ def _copied(result: TransactionResult) -> TransactionResult:
     return copy
 
 
+def _limiting(like: RateLimit, **fields: Any) -> Command:
+    one = RateLimit(key=like.key, algorithm=like.algorithm, limit=3, window_ms=10, **fields)
+    operation = Operation(rate_limit=RateLimitOperation(limits=[one]))
+    return Command(transaction=Transaction(operations=[operation]))
+
+
 def _compare(result: TransactionResult, expected: TransactionResult) -> None:
     """Compare the results of machine and model, except for the texts of messages."""
     answer = _copied(result)
@@ -615,8 +645,8 @@ def _compare(result: TransactionResult, expected: TransactionResult) -> None:
         return
     if answer.HasField("error"):
         error.message = ""
-    if error.reason == OperationError.TOO_MANY_LEASE_KEYS:
-        error.value = 0  # Several leases can be too full.
+    if error.reason in (OperationError.TOO_MANY_LEASE_KEYS, OperationError.RATE_LIMITED):
+        error.value = 0  # Several leases can be too full, and the model computes no waits.
     del answer.results[:]
     wanted = _copied(expected)
     del wanted.results[:]

@@ -35,7 +35,7 @@ def _accept(*rate_limits: RateLimit) -> None:
     """The operation is valid, and a valid operation is allowed if nothing was counted before."""
     validate_rate_limit(RateLimitOperation(limits=rate_limits), WHERE, set())
     for limit in rate_limits:
-        assert take(limit, b"", 0).result.allowed
+        assert take(limit, b"", 0).result.allowed == (limit.cost <= limit.limit)
 
 
 def _refuse(match: str, *rate_limits: RateLimit) -> None:
@@ -146,18 +146,22 @@ def test_the_window(algorithm: RateLimit.Algorithm.ValueType) -> None:
 
 @ALL
 def test_the_cost(algorithm: RateLimit.Algorithm.ValueType) -> None:
-    for cost in (0, 1, 10):
+    for cost in (0, 1, 10, 11, limits.MAX_INTEGER):
         _accept(_limit(algorithm, cost=cost))
     for cost in (-1, limits.MIN_INTEGER):
         _refuse(f"the cost {cost} at the rate limit 'user:1' is", _limit(algorithm, cost=cost))
-    for cost in (11, limits.MAX_INTEGER):
-        _refuse("'user:1' ever allows at once, which is 10: split", _limit(algorithm, cost=cost))
 
 
-def test_the_cost_at_a_burst() -> None:
-    for cost in (0, 1, 4):
-        _accept(_limit(GCRA, cost=cost, burst=4))
-    _refuse("'user:1' ever allows at once, which is 4", _limit(GCRA, cost=5, burst=4))
+def test_an_adjustment() -> None:
+    def adjusting(cost: int = 0, name: bytes = b"a", taken: int = 1) -> RateLimit:
+        limit = _limit(cost=cost)
+        limit.adjustment.id, limit.adjustment.taken = name, taken
+        return limit
+
+    _accept(adjusting())
+    _refuse("has a cost or a reset", adjusting(cost=1))
+    _refuse("needs an id of 1 to 32 bytes", adjusting(name=b""))
+    _refuse("needs the cost and the log time", adjusting(taken=-1))
 
 
 def test_the_burst() -> None:
@@ -186,7 +190,7 @@ def test_a_reset_has_the_same_limits(algorithm: RateLimit.Algorithm.ValueType) -
 
     _accept(reset(0))
     _accept(reset(10))
-    _refuse("ever allows at once", reset(11))
+    _refuse("is negative", reset(-1))
 
 
 @pytest.mark.parametrize(

@@ -92,7 +92,7 @@ async def test_a_refusal_respects_checks_and_validation(leader: Member) -> None:
     assert leader.applied < before + 20
     await leader.put(b"reset")
     assert not (await leader.call(guarded)).txn.result.succeeded
-    for invalid in ({"cost": 2}, {"limit": 0}, {"window_ms": 0}, {"algorithm": 9, "cost": 0}):
+    for invalid in ({"cost": -1}, {"limit": 0}, {"window_ms": 0}, {"algorithm": 9, "cost": 0}):
         with pytest.raises(InvalidArgument):
             await leader.call(check(invalid))
 

@@ -330,8 +330,8 @@ async def flags(kv: KV) -> None:
 async def locks(kv: KV) -> None:
     async with Lock(kv, "l", ttl=600), Semaphore(kv, "s", permits=1):
         assert await Lock(kv, "l", ttl=5, wait=0).acquire() is None
-        with pytest.raises(InvalidArgument, match="permits"):
-            await Semaphore(kv, "s", permits=2).acquire()
+        async with Semaphore(kv, "s", permits=2, wait=0):
+            assert await Semaphore(kv, "s", permits=2, wait=0).acquire() is None
 
 
 async def elections(kv: KV) -> None:

@@ -103,7 +103,7 @@ async def test_callers_that_are_refused_do_not_disturb_the_others(
         lambda kv: Lock(kv, ""),
         lambda kv: Lock(kv, "a", ttl=0),
         lambda kv: Lock(kv, "a", wait=-1),
-        lambda kv: Semaphore(kv, "a", permits=0),
+        lambda kv: Semaphore(kv, "a", permits=-1),
     ],
 )
 async def test_wrong_arguments_are_refused(memory: KV, build: Callable[[KV], object]) -> None:
@@ -407,14 +407,56 @@ async def test_a_ttl_below_the_time_for_an_answer_is_an_error(memory: KV) -> Non
         await Lock(program, "a", ttl=0.02).acquire()
 
 
-async def test_a_semaphore_refuses_another_number_of_permits_while_it_is_in_use(memory: KV) -> None:
+async def test_each_caller_applies_its_own_number_of_permits(memory: KV) -> None:
+    def api(permits: int, wait: float | None = 0) -> Semaphore:
+        return Semaphore(memory, "api", permits=permits, wait=wait, owner=str(permits))
+
     # 0fcd557 does not store the number.
     await memory.put("semaphore:api:0123456789abcdef", {"owner": "old", "token": "0"}, ttl=1000)
-    async with Semaphore(memory, "api", permits=3), Semaphore(memory, "api", permits=3):
-        for permits in (1, 5):
-            with pytest.raises(InvalidArgument, match=f"permits=3, not {permits}"):
-                await Semaphore(memory, "api", permits=permits, wait=0).acquire()
-        line = await Semaphore(memory, "api", permits=3).line()
-        assert (len(line.holders), line.waiting) == (3, ())
-    async with Semaphore(memory, "api", permits=5) as held:
-        assert held.is_held
+    async with api(2):
+        assert [await api(permits).acquire() for permits in (0, 1, 2)] == [None] * 3
+        waiter = asyncio.create_task(api(1, None).acquire())
+        await waiting(api(1), 1)
+        assert await api(3).acquire() is None, "a waiting caller keeps its place"
+        async with api(10):
+            line = await api(1).line()
+            assert [one.owner for one in line.holders + line.waiting] == ["old", "2", "10", "1"]
+    await memory.delete("semaphore:api:0123456789abcdef")
+    assert await waiter is not None
+    with pytest.raises(kvorum.LockTimeout, match="has no permits"):
+        async with api(0, None):
+            pass
+
+
+@pytest.mark.parametrize("permits", [1, 3])
+async def test_a_refusal_writes_nothing(kv: KV, round_trips: RoundTrips, permits: int) -> None:
+    semaphore = Semaphore(kv, "a", permits=permits, ttl=1000, wait=0)
+    before = await kv.put("warm", 1)
+    round_trips.reset()
+    results = await asyncio.gather(*(semaphore.acquire() for _ in range(10)))
+    assert round_trips.count == 10
+    assert sum(held is not None for held in results) == permits
+    assert await kv.revision() == before + permits
+    for held in filter(None, results):
+        assert await semaphore.release(held)
+
+
+@pytest.mark.parametrize("permits", [1, 2])
+async def test_the_store_decides_when_the_time_of_a_waiter_is_over(
+    memory: KV, monkeypatch: pytest.MonkeyPatch, permits: int
+) -> None:
+    """Under overload, each waiter reaches the front only at the end of its time."""
+    semaphore = Semaphore(memory, "a", permits=permits, wait=0.02)
+    holders = [await semaphore.acquire() for _ in range(permits)]
+    assert await semaphore.acquire() is None
+    assert not (await semaphore.line()).waiting
+
+    async def miss_the_turn(*_: object) -> None:
+        await asyncio.shield(semaphore.release(holders[0]))  # type: ignore[arg-type]  # it was free
+        await memory.put("semaphore:a:later", {"owner": "behind", "token": ""})
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(wait_queue.Ticket, "_wait_for_turn", miss_the_turn)
+    held = await Semaphore(memory, "a", permits=permits, wait=0.2).acquire()
+    assert held is not None
+    await held.check(memory.atomic()).put("a", 1).commit()

@@ -12,6 +12,7 @@ from typing import Final
 
 from kvorumpb.v1.command_pb2 import (
     AddOperation,
+    Adjustment,
     Check,
     DeleteOperation,
     DeleteRangeOperation,
@@ -63,6 +64,8 @@ class Seen:
     """The newest known revision of the store."""
     oldest: int = 0
     """The oldest revision that can be read."""
+    limited_at_ms: int = 0
+    """The log time of the last transaction that a rate limit has allowed."""
 
 
 class Repertoire:
@@ -221,7 +224,7 @@ class Repertoire:
         if random.random() < 0.3:
             operations.append(self._add())
         if random.random() < 0.2:
-            operations.append(self._rate_limit())
+            operations.append(self._rate_limit(seen))
         return Transaction(checks=checks, operations=operations, otherwise=otherwise)
 
     def _operation(self, key: bytes, value: bytes) -> Operation:
@@ -278,7 +281,7 @@ class Repertoire:
             add.ttl_ms = self._ttl_ms()
         return Operation(add=add)
 
-    def _rate_limit(self) -> Operation:
+    def _rate_limit(self, seen: Seen) -> Operation:
         random = self._random
         limits = [
             RateLimit(
@@ -291,4 +294,12 @@ class Repertoire:
             )
             for key in random.sample((b"r", b"s"), random.choice((1, 2)))
         ]
+        # Sometimes adjust the last request instead, or repeat an adjustment with its ID.
+        if (at_ms := seen.limited_at_ms) and (at_ms + seen.revision) % 3 == 0:
+            first, name = limits[0], b"%d-%d" % (self._client, at_ms % 8)
+            amount = 2 if first.reset else -first.cost
+            first.cost, first.reset = 0, False
+            first.adjustment.MergeFrom(
+                Adjustment(id=name, taken_at_ms=at_ms, taken=1, amount=amount)
+            )
         return Operation(rate_limit=RateLimitOperation(limits=limits))

@@ -424,6 +424,8 @@ class Client:
                 self._oracle.looked(request.txn.transaction, reply.txn.result, operated.floor)
             case _:
                 self._judge_write(operated, _fits(reply))
+                if any(one.rate_limit.allowed for one in reply.txn.result.results):
+                    seen.limited_at_ms = reply.txn.result.log_time_ms
 
     def _judge_failure(self, operated: Operated, error: KvorumError) -> None:
         reason = OperationError.Reason.Value(error.reason)

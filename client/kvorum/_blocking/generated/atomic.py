@@ -82,6 +82,7 @@ class SyncAtomic(Blocking):
         lease: LeaseOrId | None = None,
         compare: Comparison = "==",
         empty_as_absent: bool = False,
+        fewer_than: int | None = None,
         type: ValueType | None = None,
     ) -> Self:
         """Like `check`, for all keys with a prefix, or from `start` to `end`.
@@ -91,6 +92,9 @@ class SyncAtomic(Blocking):
         record. The range can have up to `limits.MAX_RANGE_RECORDS` records. For an empty range,
         these conditions hold. With `empty_as_absent`, an empty range is instead checked like one
         absent key.
+
+        With `fewer_than`, the condition must hold for fewer records than this number instead.
+        `exists=True, fewer_than=5` holds while the range has up to four records.
         """
         self._inner.check_range(
             prefix,
@@ -105,6 +109,7 @@ class SyncAtomic(Blocking):
             lease=lease,
             compare=compare,
             empty_as_absent=empty_as_absent,
+            fewer_than=fewer_than,
             type=type,
         )
         return self
@@ -270,12 +275,13 @@ class SyncAtomic(Blocking):
         self._inner.persist(key)
         return self
 
-    def rate_limit(self, *rules: RateLimit) -> Self:
+    def rate_limit(self, *rules: RateLimit, required: bool = True) -> Self:
         """Take from all rate limits or from none, like `KV.rate_limit`.
 
-        If a limit has no room, the other operations of the transaction still take effect.
+        If a limit has no room, `commit` raises `RateLimited`, and nothing is written. With
+        `required=False`, the refusal is only a result, and the other operations take effect.
         """
-        self._inner.rate_limit(*rules)
+        self._inner.rate_limit(*rules, required=required)
         return self
 
     def otherwise(self) -> Self:

@@ -13,7 +13,7 @@ from kvorum._calls.transaction import Transaction
 from kvorum.codecs import Key, Typed, ValueType
 from kvorum.durations import Duration
 from kvorum.entry import Entry, IndexEntry, Page
-from kvorum.model import LeaseOrId
+from kvorum.model import LeaseOrId, RateLimit
 
 T = TypeVar("T")
 
@@ -153,6 +153,13 @@ class SyncTransaction(Blocking):
         The reads of this attempt do not see the entries.
         """
         self._inner.append(prefix, *values, ttl=ttl, max_length=max_length, type=type)
+
+    def rate_limit(self, *rules: RateLimit, required: bool = True) -> None:
+        """Take from rate limits with the commit, like `Atomic.rate_limit`.
+
+        If a limit has no room, the transaction raises `RateLimited`, and does not run again.
+        """
+        self._inner.rate_limit(*rules, required=required)
 
     def use_headroom(self) -> None:
         """Let a full store accept the commit of this attempt, like `Atomic.use_headroom`."""

@@ -101,6 +101,8 @@ def too_many_requests(connection: HTTPConnection, decisions: RateDecisions) -> R
         "status": 429,
         "violated-policies": list(decisions.refused_by),
     }
+    if decisions.is_too_large:
+        problem["detail"] = "The request costs more than the limit ever allows at once."
     return JSONResponse(problem, 429, media_type="application/problem+json")
 
 
@@ -124,6 +126,7 @@ class RateLimitMiddleware:
 
     A request above its limit does not reach the application. Its response has the status 429, a
     body of the type `application/problem+json`, and `Retry-After` in whole seconds, rounded up.
+    The same applies to a cost that the limit can never allow, whose `Retry-After` is one window.
     `refusal` creates another response for it, such as a web page. The application can read the
     decisions in `request.state.rate_limits`. A WebSocket is limited when it is opened. CORS
     preflight requests are not limited. A refusal gets the headers of a `CORSMiddleware`, whichever

@@ -5,10 +5,14 @@
 
 Locks, semaphores and elections are made of this. Rules of this file:
 
-- Callers are served in the order in which their records were created, `permits` at a time.
+- Callers are in the order in which their records were created. A caller is served when fewer
+  callers than its own `permits` are ahead of it.
 - An attempt writes the caller's record and reads the keys of all records, in one transaction. The
   revision of the attempt that succeeds is the fencing token: it is higher than that of every
   earlier holder.
+- The store refuses a caller with a check, in the transaction that would otherwise serve it. If the
+  caller decided itself, its record would keep others out for a further round trip. With enough
+  callers, nobody would then get a free lock.
 - A caller whose record has expired is not served any more. It has to wait again.
 - In a partitioned namespace, all callers of a lock are in the partition of its name. Each caller
   draws its random key until the hash of the key selects this partition, too. The keys therefore
@@ -16,12 +20,14 @@ Locks, semaphores and elections are made of this. Rules of this file:
 """
 
 import asyncio
+import re
 import secrets
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from datetime import datetime
 from typing import Any, Final, NamedTuple
 
+from kvorum.atomic import Atomic
 from kvorum.codecs import JSON, decode_value
 from kvorum.durations import to_seconds
 from kvorum.entry import Entry, Page
@@ -29,12 +35,12 @@ from kvorum.errors import (
     Compacted,
     DeadlineExceeded,
     DecodeError,
-    InvalidArgument,
     KvorumError,
     LimitExceeded,
     ResultForgotten,
 )
 from kvorum.kv import KV
+from kvorum.model import AtomicResult
 from kvorum.patterns.shared.late_expiry import next_change, read_time, read_time_after
 from kvorum.patterns.shared.leases import AtomicT, Lease
 from kvorum.patterns.shared.releasing import give_back
@@ -43,13 +49,16 @@ from kvorum.toolkit import has_hash_tag, partition_count, partition_of
 
 MAX_CALLERS: Final = 1_000
 """The maximum number of callers of one lock, semaphore or election. Each attempt reads the keys of
-all of them. It reads up to twice as many, because the record of a refused caller exists for a
-moment."""
+all of them. It reads up to twice as many, because the record of a caller beyond this number
+exists for a moment."""
 LEADS: Final = b"leads"
 """The metadata of the first candidate of an election, when it has begun its term."""
 
+_PERMITS: Final = re.compile("[0-9]{1,20}")
 _ATTEMPTS: Final = 5
 """How often a caller writes its record if each answer arrives after the record has expired."""
+_LAST_TRY_SECONDS: Final = 1.0
+"""How long a caller whose time is over waits for the decision of the store."""
 
 
 class LockPartition(NamedTuple):
@@ -99,6 +108,8 @@ class Ticket:
         self._kv = home.kv
         self._prefix = prefix
         self._permits = permits
+        self._created = 0
+        """The revision that has created the record, as far as the attempts have shown."""
         self._may_exist = False
         """Whether a write of the record may have been applied. Without this, each call that a
         circuit breaker refuses would start a release in the background."""
@@ -114,20 +125,22 @@ class Ticket:
     async def take(self, wait_seconds: float | None) -> bool:
         """Wait until the caller is served. False if others are served for `wait_seconds`.
 
-        `None` waits without a limit. Raises LimitExceeded if there are too many callers,
-        InvalidArgument if they have another number of permits, and what a put raises. Whenever this
-        does not return True, the caller waits no longer.
+        `None` waits without a limit. Raises LimitExceeded if there are too many callers, and what a
+        put raises. Whenever this does not return True, the caller waits no longer.
         """
-        ahead: Sequence[str] = [self.lease.key]
+        is_served = False
         await self.lease.end_with_process()
         try:
-            ahead = await self._attempt()
-            if ahead and wait_seconds != 0:
-                ahead = await self._wait(ahead, wait_seconds)
+            if wait_seconds == 0:
+                is_served = await self._try()
+            elif not (ahead := await self._attempt()) or not await self._wait(ahead, wait_seconds):
+                is_served = True
+            elif wait_seconds is not None:
+                is_served = await self._try_last()
         finally:
-            if ahead:
+            if not is_served:
                 await self.leave()
-        return not ahead
+        return is_served
 
     async def mark(self, metadata: bytes) -> bool:
         """Write metadata to the record of a served caller. False if the ticket is lost."""
@@ -152,6 +165,42 @@ class Ticket:
         """Let the transaction fail if the ticket is lost."""
         self.lease.check(atomic)
         return atomic
+
+    async def _try(self) -> bool:
+        """Write the record only if the caller is served at once."""
+        attempt, room = self._writing(), min(self._permits, MAX_CALLERS)
+        if room == 1:
+            attempt.check_range(self._prefix, exists=False)
+        else:
+            attempt.check_range(self._prefix, exists=True, fewer_than=room)
+        result = await self._commit(attempt.otherwise())
+        if result is None:  # The caller may have a place already.
+            return not await self._attempt()
+        if result.succeeded:
+            self.lease.keep()
+        elif self._permits > MAX_CALLERS:
+            raise self._too_many()
+        return result.succeeded
+
+    async def _try_last(self) -> bool:
+        """End the waiting: write the record if the caller is served, and otherwise delete it."""
+        self.lease.stop()
+        attempt, key, created = self._writing(), self.lease.key, self._created
+        attempt.check(key, created_revision=created)
+        if self._permits == 1:
+            attempt.check_range(self._prefix, created_revision=created - 1, compare=">")
+        else:
+            attempt.check_range(
+                self._prefix, created_revision=created, compare="<", fewer_than=self._permits
+            )
+        with suppress(KvorumError):  # `leave` outlasts an outage.
+            result = await self._commit(attempt.otherwise().delete(key), _LAST_TRY_SECONDS)
+            if result is not None:
+                self._may_exist = result.succeeded
+                if result.succeeded:
+                    self.lease.keep()
+                    return True
+        return False
 
     async def _wait(self, ahead: Sequence[str], wait_seconds: float | None) -> Sequence[str]:
         """Try again whenever the caller may be served. Returns the keys ahead at the end."""
@@ -202,41 +251,26 @@ class Ticket:
     async def _attempt(self, metadata: bytes | None = None) -> Sequence[str]:
         """Write the record. Returns the keys of the callers ahead: none if this one is served."""
         self.lease.stop()
-        is_first_attempt = not self.token
         callers, now = await self._write(metadata)
         self.lease.keep()
         ordered = in_order(callers)
         keys = [entry.key for entry in ordered]
-        if is_first_attempt:
-            self._check_permits(keys)
         position = keys.index(self.lease.key) if callers.complete else MAX_CALLERS
         if position >= MAX_CALLERS:  # Those that wait already are not refused.
-            raise LimitExceeded(
-                f"more than {MAX_CALLERS:,} callers wait for {self._prefix!r}",
-                limit="MAX_CALLERS",
-                maximum=MAX_CALLERS,
-                actual=MAX_CALLERS + 1,
-            )
+            raise self._too_many()
+        self._created = ordered[position].created_revision
         if position < self._permits:
             return []
         self._read_at = read_time(ordered[position - self._permits : position], now)
         return keys[:position]
 
-    def _check_permits(self, keys: Sequence[str]) -> None:
-        """Raise `InvalidArgument` if the semaphore is in use with another number of permits.
-
-        The first caller whose key has a number decides. Stored keys can lack it.
-
-        Later callers are ignored, because the record of a refused caller exists for a moment.
-        """
-        numbers = (key.removeprefix(self._prefix).partition(":")[2] for key in keys)
-        first = next(filter(None, numbers), None)
-        if first not in (None, str(self._permits)):
-            raise InvalidArgument(
-                f"{self._prefix.removesuffix(':')!r} is in use with permits={first}, not "
-                f"{self._permits}: all callers must give the same number; to change it, use "
-                "another name, or wait until it has no callers"
-            )
+    def _too_many(self) -> LimitExceeded:
+        return LimitExceeded(
+            f"more than {MAX_CALLERS:,} callers wait for {self._prefix!r}",
+            limit="MAX_CALLERS",
+            maximum=MAX_CALLERS,
+            actual=MAX_CALLERS + 1,
+        )
 
     async def _write(self, metadata: bytes | None) -> tuple[Page[Any], datetime]:
         """Write the record, and read the keys of all records and the time at the same revision.
@@ -244,21 +278,50 @@ class Ticket:
         Raises DeadlineExceeded if each answer comes after the record has expired.
         """
         for _ in range(_ATTEMPTS):
-            attempt = self._kv.atomic()
-            self.lease.write_to(attempt, metadata=metadata)
+            attempt = self._writing(metadata)
             attempt.list(self._prefix, limit=2 * MAX_CALLERS, keys_only=True)
-            existed, self._may_exist = self._may_exist, True
-            try:
-                result = await attempt.commit()
-            except ResultForgotten:  # The record is written, but the answer was lost.
-                continue
-            except KvorumError as error:
-                self._may_exist = existed or error.maybe_applied
-                raise
-            if self.is_held:  # Otherwise the answer has come too late.
-                self.token = result.revision
+            if (result := await self._commit(attempt)) is not None:
                 return result.results[1], result.at
         raise DeadlineExceeded("the store needs more time for an answer than the ttl allows")
+
+    def _writing(self, metadata: bytes | None = None) -> Atomic:
+        attempt = self._kv.atomic()
+        self.lease.write_to(attempt, metadata=metadata)
+        return attempt
+
+    async def _commit(self, attempt: Atomic, timeout: float | None = None) -> AtomicResult | None:
+        """Commit a write of the record. Returns None if the answer is lost, or comes too late."""
+        existed, self._may_exist = self._may_exist, True
+        try:
+            result = await attempt.commit(timeout=timeout)
+        except ResultForgotten:
+            return None
+        except KvorumError as error:
+            self._may_exist = existed or error.maybe_applied
+            raise
+        if not result.succeeded:
+            self._may_exist = existed
+        elif self.is_held:
+            self.token = result.revision
+        else:
+            return None
+        return result
+
+
+def permits_of(caller: Entry[Any]) -> int | None:
+    """The number of permits in the key of a caller. Only semaphores store it, and not all do."""
+    parts = caller.key.split(":")[3:]
+    return int(parts[0]) if parts and _PERMITS.fullmatch(parts[0]) else None
+
+
+def divide[T](
+    callers: Iterable[tuple[Entry[Any], T]], permits: int
+) -> tuple[tuple[T, ...], tuple[T, ...]]:
+    """Divide ordered callers into served and waiting ones. `permits` is for keys without them."""
+    served, waiting = list[T](), list[T]()
+    for position, (entry, caller) in enumerate(callers):
+        (served if position < (permits_of(entry) or permits) else waiting).append(caller)
+    return tuple(served), tuple(waiting)
 
 
 def in_order(callers: Page[Any]) -> list[Entry[Any]]:

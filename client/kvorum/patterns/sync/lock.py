@@ -35,9 +35,11 @@ class Semaphore:
     permits are free one second later. For SIGTERM, the main thread must hold one or wait for one.
 
     Cost: one round trip to acquire a free permit, and one to release it. A caller that has to wait
-    needs three, and about one read in each `ttl`. Limits: 1,000 callers, holders included. All
-    callers have to give the same number of `permits`: another number than that of the present
-    callers raises `InvalidArgument`.
+    needs three, and about one read in each `ttl`. With `wait=0`, a refusal needs one, and writes
+    nothing. Limits: 1,000 callers, holders included.
+
+    Each caller applies its own number of `permits`: it gets a permit when fewer callers than that
+    hold one or wait ahead of it. With `permits=0`, it is refused at once.
 
     `name` may be any text, or an int or a UUID, which means the same as its text. `wait` is how
     long others may keep the caller waiting, by default without a limit; 0 does not wait. After that

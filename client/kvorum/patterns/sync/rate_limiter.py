@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from kvorum import toolkit
+from kvorum.atomic import SyncAtomic
 from kvorum.durations import Duration
 from kvorum.model import Algorithm, RateLimit
 from kvorum.patterns import rate_limiter as asynchronous
@@ -16,6 +17,7 @@ from kvorum.patterns.rate_limiter import RateDecision, RateDecisions, RateStandi
 from kvorum.patterns.shared import threads
 from kvorum.patterns.shared.arguments import Id
 from kvorum.sync import SyncKV
+from kvorum.transaction import SyncTransaction
 
 __all__ = ["RateDecision", "RateDecisions", "RateLimiter", "RateStanding"]
 
@@ -33,7 +35,7 @@ class RateLimiter:
       of the previous window were spread evenly.
     - "gcra": evenly spaced events after a `burst`, which is `limit` by default.
 
-    Cost: one round trip for each check, `peek` and `reset`. A refused check changes nothing.
+    Cost: one round trip for each check, `adjust`, `peek` and `reset`. A refusal writes nothing.
 
     Limiters with the same name count separately if their windows or algorithms differ. The window
     must therefore be constant. A window that is computed for each request would limit nothing, so a
@@ -90,7 +92,7 @@ class RateLimiter:
     def check(self, identifier: Id, cost: int = 1, *, timeout: float | None = None) -> RateDecision:
         """Take `cost` for the identifier if there is room. Return the decision.
 
-        Raises `InvalidArgument` if the cost is higher than the limit can ever allow.
+        A cost that the limit can never allow gets a refusal with `is_too_large`.
         """
         return self._kv.run(
             lambda _: self._inner.check(identifier, cost, timeout=timeout), start_here=True
@@ -108,7 +110,8 @@ class RateLimiter:
 
         `wait` limits the waiting (seconds, or a timedelta). The result is a refusal as soon as its
         `retry_after` is longer than the rest of this time. Callers are not served in order.
-        `timeout` applies to each check, and an error of `check` ends the waiting.
+        `timeout` applies to each check, and an error of `check` ends the waiting. Without `wait`,
+        a cost that the limit can never allow raises `InvalidArgument`.
         """
         return self._kv.run(
             lambda _: self._inner.acquire(identifier, cost, wait=wait, timeout=timeout),
@@ -129,6 +132,29 @@ class RateLimiter:
             lambda _: asynchronous.RateLimiter.check_all(toolkit.unwrap(checks), timeout=timeout),
             start_here=True,
         )
+
+    def adjust(self, receipt: str, amount: int, *, timeout: float | None = None) -> bool:
+        """Correct the cost of an allowed check by `amount`. `receipt` is that of its decision.
+
+        A positive amount counts from now on. It may exceed the limit, and then delays later checks.
+        A negative amount gives back at most what the check has taken, and only what it still
+        occupies, so a late refund has no effect.
+
+        Each check can be adjusted once. Returns False, and changes nothing, if it was adjusted
+        before. The store remembers this for two windows, and for at least ten minutes.
+        """
+        return self._kv.run(
+            lambda _: self._inner.adjust(receipt, amount, timeout=timeout), start_here=True
+        )
+
+    def adjust_in(
+        self, transaction: SyncAtomic | SyncTransaction, receipt: str, amount: int
+    ) -> None:
+        """Adjust as a part of a transaction: `kv.atomic()` or an attempt of `kv.transaction()`.
+
+        If the check was adjusted before, only the other writes take effect.
+        """
+        self._inner.adjust_in(threads.same(transaction), receipt, amount)
 
     def peek(self, identifier: Id, *, timeout: float | None = None) -> RateStanding:
         """Return the state of the limit without taking anything. It is true if it has room."""

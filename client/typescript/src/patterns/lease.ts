@@ -3,9 +3,10 @@
 // The caller counts the TTL from the moment at which it has sent the last successful write. It
 // therefore considers the record lost before the store does.
 import { outsideTransaction } from "../transaction-guard.js";
+import type { CallOptions } from "../arguments.js";
 import type { Kvorum } from "../client.js";
 import { clientError, hasReason, type KvorumError } from "../errors.js";
-import type { DeepPartial, Operation } from "../generated/kvorumpb/v1/command.js";
+import type { DeepPartial, Transaction } from "../generated/kvorumpb/v1/command.js";
 import { following } from "../signals.js";
 import { clearTimeout, MAX_TIMER_MS, performance, setTimeout, sleep } from "../timers.js";
 import { untraced } from "../tracing.js";
@@ -41,14 +42,19 @@ export class Lease {
     return this.term.signal;
   }
 
-  /** Writes the record together with a read. Returns undefined if the answer is late or lost. */
-  async write(read: DeepPartial<Operation>, signal?: AbortSignal) {
+  /** Writes the record, with further parts. Returns undefined if the answer is late or lost. */
+  async write(parts: DeepPartial<Transaction>, limits: CallOptions) {
     this.term.abort();
     const [sentAt, existed] = [performance.now(), this.mayExist];
     const put = { ...this.check, ttlMs: BigInt(this.ttlMs) };
+    const writing = { ...parts, operations: [{ put }, ...(parts.operations ?? [])] };
     try {
       this.mayExist = true;
-      const result = await this.kv.txn({ operations: [{ put }, read] }, { signal, repeats: true });
+      const result = await this.kv.txn(writing, { ...limits, repeats: true });
+      if (!result.succeeded) {
+        this.mayExist = existed;
+        return result;
+      }
       if (performance.now() >= sentAt + this.ttlMs * SAFE_SHARE) return undefined;
       this.kv.closing.throwIfAborted();
       this.adopt(sentAt);
@@ -94,7 +100,7 @@ export class Lease {
     const end = performance.now() + this.ttlMs;
     do {
       try {
-        return (await this.kv.txn(deleting)).succeeded;
+        return (await this.kv.forLease({ purpose: "release" }).txn(deleting)).succeeded;
       } catch (error) {
         if (!(error as KvorumError).isOutage) break; // The record expires by itself.
         await sleep(RETRY_MS, undefined, { ref: false });
@@ -108,6 +114,7 @@ export class Lease {
     const { signal } = term;
     const touch = { key: this.check.key, ttlMs: BigInt(this.ttlMs) };
     const lose = () => term.abort(clientError("LOCK_LOST", "the lock was lost"));
+    const kv = this.kv.forLease({ purpose: "renewal" });
     let renewal: NodeJS.Timeout;
     let expiry: NodeJS.Timeout;
     const countFrom = (sentAt: number) => {
@@ -120,7 +127,7 @@ export class Lease {
       const sentAt = performance.now();
       if (sentAt >= this.endsAt) return lose();
       const renewing = { checks: [this.check], operations: [{ touch }] };
-      this.kv.txn(renewing, { useHeadroom: true, signal }).then(
+      kv.txn(renewing, { useHeadroom: true, signal }).then(
         ({ succeeded }) => (succeeded && !signal.aborted ? countFrom(sentAt) : lose()),
         () => signal.aborted || (renewal = after(RETRY_MS, renew)),
       );

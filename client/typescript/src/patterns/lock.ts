@@ -2,6 +2,9 @@
 //
 // Each caller has a record that expires. An attempt writes it, and lists the keys of all callers.
 // The first caller holds the lock, and each other one watches the record before its own.
+//
+// The store refuses a caller with a check, in the transaction that would otherwise serve it. If the
+// caller decided itself, its record would keep others out for a further round trip.
 import { AsyncLocalStorage } from "node:async_hooks";
 import { randomBytes } from "node:crypto";
 import { hostname } from "node:os";
@@ -12,6 +15,8 @@ import { type Change, include } from "../change.js";
 import type { Kvorum } from "../client.js";
 import { escapePart, prefixRange, toJson, utf8 } from "../encoding.js";
 import { clientError, KvorumError } from "../errors.js";
+import { Check_Comparison } from "../generated/kvorumpb/v1/command.js";
+import { keyOfPrefix, partitionOf } from "../partitions.js";
 import { following } from "../signals.js";
 import { clearTimeout, MAX_TIMER_MS, setTimeout, sleep } from "../timers.js";
 import { Lease } from "./lease.js";
@@ -33,6 +38,10 @@ const MAX_CALLERS = 1_000;
 const MAX_ATTEMPTS = 5;
 /** A watch usually reports an expiry within this time, but can be minutes late. */
 const EXPIRY_GRACE_MS = 500;
+/** A watch on a frozen node is silent, so a waiter also reads. The pauses end: long waits are free. */
+const READ_PAUSES_MS = [200, 200, 400, 800, 1_600, 3_200];
+/** How long a caller whose time is over waits for the decision of the store. */
+const LAST_TRY_MS = 1_000;
 const DEFAULT_TTL_MS = 30_000;
 
 /** The calls of `run` whose work has led to the present code. `signal` is that of their `Held`. */
@@ -44,8 +53,11 @@ async function runWork<T>(id: string, held: Held, work: (held: Held) => T) {
   return await runs.run([...outerRuns(), { id, signal: held.signal }], work, held);
 }
 
-/** A lock that a caller has acquired. Its fields and functions can be destructured. */
-export interface Held {
+/** What an attempt has shown. `ahead` is the caller just before this one, unless it holds the lock. */
+type Place = { revision: bigint; created?: bigint; ahead?: { key: string; ttlMs?: number } };
+
+/** A lock that a caller has acquired. `await using` releases it. It can be destructured. */
+export interface Held extends AsyncDisposable {
   /** Higher than the token of every earlier holder, so another system can refuse lower ones. */
   readonly fencingToken: bigint;
   /** Aborts when the lock is lost or released. A blocked event loop delays this: use `check`. */
@@ -84,7 +96,8 @@ export class Lock {
       throw clientError("LOCK_TIMEOUT", `${what} was not free in ${this.options.waitMs} ms`);
     let isReleased: Promise<boolean> | undefined;
     const release = () => (isReleased ??= held.release());
-    const [outcome] = await Promise.allSettled([runWork(this.id, { ...held, release }, work)]);
+    const given = { ...held, release, [Symbol.asyncDispose]: async () => void (await release()) };
+    const [outcome] = await Promise.allSettled([runWork(this.id, given, work)]);
     const cause = outcome.status === "rejected" ? outcome.reason : undefined;
     if (!(await release())) {
       throw Object.assign(clientError("LOCK_LOST", `${what} was lost during its work`), { cause });
@@ -103,17 +116,18 @@ export class Lock {
     } = this.options;
     const [{ kv }, outer] = [this, outerRuns().find(({ id }) => id === this.id)];
     await kv.ready({ signal });
-    kv.checkPattern(this.name.replace(/[%:\0]/g, "_"));
-    const token = randomBytes(8).toString("hex");
-    const lease = new Lease(kv, utf8(this.prefix + token), toJson({ owner, token }), ttlMs);
+    const name = this.name.replace(/[%:\0]/g, "_");
+    kv.checkPattern(kv.isPartitioned ? `{${name.replace(/[{}]/g, "_")}}` : name);
+    const { token, key, partition } = this.drawKey();
+    const lease = new Lease(kv.forLease({ partition }), key, toJson({ owner, token }), ttlMs);
     const stop = following(signal, kv.closing);
     // `close` finishes only those calls that begin at once, and the record would block others.
     const leave = () => void lease.release();
     kv.closing.addEventListener("abort", leave);
     let [timer, isLate]: [NodeJS.Timeout?, boolean?] = [];
     try {
-      let { revision, ahead } = await this.attempt(lease, signal);
-      if (ahead && waitMs) {
+      let place = await (waitMs ? this.attempt(lease, signal) : this.tryAtOnce(lease, signal));
+      if (place?.ahead && waitMs) {
         const giveUp = () => {
           isLate = true;
           stop.abort();
@@ -124,29 +138,21 @@ export class Lock {
           const refuse = () => outer.signal.aborted || stop.abort(nested(this.name));
           timer = setTimeout(refuse, Math.min(ttlMs, DEFAULT_TTL_MS));
         }
-        while (ahead) {
-          await this.waitFor(ahead, revision, following(stop.signal, lease.signal));
-          stop.signal.throwIfAborted();
-          ({ revision, ahead } = await this.attempt(lease, stop.signal));
+        try {
+          while (place.ahead) {
+            await this.waitFor(place.ahead, place.revision, following(stop.signal, lease.signal));
+            stop.signal.throwIfAborted();
+            place = await this.attempt(lease, stop.signal);
+          }
+        } catch (error) {
+          if (!isLate) throw error;
+          place = await this.tryLast(lease, place.created!, signal);
         }
       }
-      if (!ahead) {
-        const check = <T extends Change>(change: T) => {
-          include(change, kv, { checks: [lease.check] });
-          return change;
-        };
-        return {
-          fencingToken: revision,
-          signal: lease.signal,
-          check,
-          release: () => lease.release(),
-        };
-      }
+      if (place && !place.ahead) return this.held(lease, place.revision);
     } catch (error) {
-      if (!isLate) {
-        leave();
-        throw stop.signal.aborted ? stop.signal.reason : error;
-      }
+      leave();
+      throw stop.signal.aborted && !isLate ? stop.signal.reason : error;
     } finally {
       clearTimeout(timer);
       kv.closing.removeEventListener("abort", leave);
@@ -156,11 +162,60 @@ export class Lock {
     return undefined;
   }
 
-  /** Writes the record. Returns the caller just ahead, unless this one holds the lock. */
-  private async attempt(lease: Lease, signal?: AbortSignal) {
+  /** With partitions, all callers are in that of the name. Each draws a key of this partition. */
+  private drawKey() {
+    const { partitions } = this.kv.space;
+    const isSpread = partitions > 1 && !keyOfPrefix(utf8(this.prefix));
+    const partition = isSpread ? partitionOf(utf8(this.name), partitions) : undefined;
+    for (;;) {
+      const token = randomBytes(8).toString("hex");
+      const key = utf8(this.prefix + token);
+      if (!isSpread || partitionOf(key, partitions) === partition) return { token, key, partition };
+    }
+  }
+
+  private held(lease: Lease, fencingToken: bigint): Held {
+    const [{ kv }, { signal }] = [this, lease];
+    const letClose = kv.space.connection.delayClose();
+    signal.addEventListener("abort", () => kv.closing.aborted || letClose());
+    const release = () => lease.release().finally(letClose);
+    const check = <T extends Change>(change: T) => {
+      include(change, kv, { checks: [lease.check] });
+      return change;
+    };
+    const dispose = async () => void (await release());
+    return { fencingToken, signal, check, release, [Symbol.asyncDispose]: dispose };
+  }
+
+  /** Writes the record only if the lock has no callers. */
+  private async tryAtOnce(lease: Lease, signal?: AbortSignal): Promise<Place | undefined> {
+    const checks = [{ range: prefixRange(this.prefix), exists: false }];
+    const result = await lease.write({ checks }, { signal });
+    if (!result) return this.attempt(lease, signal); // The caller may have a place already.
+    return result.succeeded ? { revision: result.revision } : undefined;
+  }
+
+  /** Ends the waiting: writes the record if it is the first one, and otherwise deletes it. */
+  private async tryLast(lease: Lease, created: bigint, signal?: AbortSignal) {
+    const [{ key }, range] = [lease.check, prefixRange(this.prefix)];
+    const checks = [
+      { key, createdRevision: created },
+      { range, createdRevision: created - 1n, comparison: Check_Comparison.GREATER },
+    ];
+    const result = await lease
+      .write({ checks, otherwise: [{ delete: { key } }] }, { signal, timeoutMs: LAST_TRY_MS })
+      .catch((error) => {
+        if (signal?.aborted || this.kv.closing.aborted) throw error;
+      }); // After other errors, the release outlasts an outage.
+    if (result && !result.succeeded) lease.forget();
+    return result?.succeeded ? { revision: result.revision } : undefined;
+  }
+
+  /** Writes the record, and finds its place. */
+  private async attempt(lease: Lease, signal?: AbortSignal): Promise<Place> {
     const list = { range: prefixRange(this.prefix), limit: 2 * MAX_CALLERS, keysOnly: true };
     for (let attempts = 0; attempts < MAX_ATTEMPTS; attempts++) {
-      const result = await lease.write({ list }, signal);
+      const result = await lease.write({ operations: [{ list }] }, { signal });
       if (!result) continue;
       const { records, more } = result.results[1].list!;
       records.sort((a, b) => Number(a.createdRevision - b.createdRevision));
@@ -171,7 +226,8 @@ export class Lock {
       if (!position) return { revision: result.revision };
       const { key, expireTimeMs } = records[position - 1];
       const ttlMs = expireTimeMs ? Number(expireTimeMs - result.logTimeMs) : undefined;
-      return { revision: result.revision, ahead: { key: key.toString(), ttlMs } };
+      const created = records[position].createdRevision;
+      return { revision: result.revision, created, ahead: { key: key.toString(), ttlMs } };
     }
     const message = "the store needs more time for an answer than the ttlMs of the lock";
     throw clientError("DEADLINE_EXCEEDED", message, { isOutage: true });
@@ -188,8 +244,9 @@ export class Lock {
       for await (const _ of this.kv.watch({ key, since, puts: false, signal })) return;
     };
     const reading = async () => {
-      for (let leftMs = ahead.ttlMs; leftMs !== 0;) {
-        await sleep(Math.min((leftMs ?? Infinity) + EXPIRY_GRACE_MS, MAX_TIMER_MS), 0, { signal });
+      for (let [leftMs, reads] = [ahead.ttlMs, 0]; leftMs !== 0; reads++) {
+        const pauseMs = READ_PAUSES_MS[reads] ?? MAX_TIMER_MS;
+        await sleep(Math.min((leftMs ?? Infinity) + EXPIRY_GRACE_MS, pauseMs), 0, { signal });
         leftMs = await this.kv.ttl(key, { signal }).catch(() => 1); // It outlasts an outage.
       }
     };

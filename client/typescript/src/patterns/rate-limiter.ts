@@ -1,8 +1,10 @@
 // Allows each identifier `limit` events in a window, for all programs together.
+import { randomBytes } from "node:crypto";
 import { type CallOptions, checkClient, choice, type OptionsOf, options } from "../arguments.js";
-import { positive, required, type Rest, withoutIndex } from "../arguments.js";
+import { integer, positive, required, type Rest, text, withoutIndex } from "../arguments.js";
+import { type Change, include } from "../change.js";
 import type { Kvorum } from "../client.js";
-import { below, checkName } from "../encoding.js";
+import { below, checkName, utf8 } from "../encoding.js";
 import { RateLimit_Algorithm } from "../generated/kvorumpb/v1/command.js";
 import { refuseComputedWindow } from "./computed-windows.js";
 
@@ -12,6 +14,10 @@ const ALGORITHMS = {
   gcra: RateLimit_Algorithm.GCRA,
 };
 const MAX_SLIDING_LOG_LIMIT = 10_000;
+/** The wait for a cost that the limit can never allow. */
+const NEVER_MS = 2n ** 63n - 1n;
+/** RANDOM:LOG_TIME_MS:COST:ALGORITHM:WINDOW_MS:KEY, as in Python. */
+const RECEIPT = /^([0-9a-f]{24}):(\d{1,18}):(\d{1,18}):([^:]+:[^:]+):(.+)$/s;
 
 const LIMIT = options({
   limit: required(positive),
@@ -32,11 +38,17 @@ type Decision = {
   resetAfterMs: number;
   /** The same in milliseconds since 1970, by the clock of the cluster. A Date would be no JSON. */
   resetAtMs: number;
+  /** The cost is above the limit or the burst, so waiting does not help. */
+  isTooLarge: boolean;
+  /** Identifies the check for `adjust`. Empty after a refusal. Do not accept it from a client. */
+  receipt: string;
 };
 
 /** Limiters share their events if they have the same name, window and algorithm. */
 export class RateLimiter {
   private readonly prefix: string;
+  /** The algorithm and the window, as in a receipt. */
+  private readonly counting: string;
   private readonly options: OptionsOf<typeof LIMIT>;
 
   constructor(
@@ -46,7 +58,8 @@ export class RateLimiter {
   ) {
     checkClient(kv);
     this.prefix = `rate_limit:${checkName(name)}:`;
-    const { limit, algorithm = "sliding_log" } = (this.options = LIMIT(given));
+    const { limit, windowMs, algorithm = "sliding_log" } = (this.options = LIMIT(given));
+    this.counting = `${algorithm}:${windowMs}`;
     if (algorithm === "sliding_log" && limit > MAX_SLIDING_LOG_LIMIT) {
       throw new RangeError('a limit above 10,000 needs the algorithm "sliding_counter" or "gcra"');
     }
@@ -61,14 +74,32 @@ export class RateLimiter {
   async check(identifier: string, ...given: Checking): Promise<Decision> {
     const [cost = 1, ...rest] = withoutIndex(given);
     const state = await this.send(this.kv.within(...rest), identifier, positive(cost));
+    const isTooLarge = state.retryAfterMs === NEVER_MS;
+    const taken = `${state.logTimeMs}:${cost}:${this.counting}:${state.key}`;
     return {
       allowed: state.allowed,
       remaining: Number(state.remaining),
-      retryAfterMs: Number(state.retryAfterMs),
+      retryAfterMs: isTooLarge ? this.options.windowMs : Number(state.retryAfterMs),
       limit: this.options.limit,
       resetAfterMs: Number(state.resetAfterMs),
       resetAtMs: Number(state.logTimeMs) + Number(state.resetAfterMs),
+      isTooLarge,
+      receipt: state.allowed ? `${randomBytes(12).toString("hex")}:${taken}` : "",
     };
+  }
+
+  /**
+   * Corrects the cost of an allowed check, once. Returns false if it was adjusted before. A positive
+   * amount may exceed the limit. A negative one gives back at most what the check still occupies.
+   */
+  async adjust(receipt: string, amount: number, ...rest: Rest<CallOptions>): Promise<boolean> {
+    const { results } = await this.kv.within(...rest).txn(this.adjusting(receipt, amount));
+    return results[0].rateLimit!.allowed;
+  }
+
+  /** Adjusts with the commit. If the check was adjusted before, only the other writes are made. */
+  adjustIn(change: Change, receipt: string, amount: number): void {
+    include(change, this.kv, this.adjusting(receipt, amount));
   }
 
   /** Takes nothing. The full limit is available after `resetAfterMs`, more after `moreAfterMs`. */
@@ -86,18 +117,28 @@ export class RateLimiter {
     await this.send(this.kv.within(...rest), identifier, 0n, { reset: true });
   }
 
-  private async send(kv: Kvorum, identifier: string, cost: bigint, { reset = false } = {}) {
+  private adjusting(receipt: string, amount: number) {
+    if (!text(receipt)) throw new RangeError("a refused check has taken nothing to adjust");
+    const [, id, atMs, cost, counting, key] = RECEIPT.exec(receipt) ?? [];
+    if (counting !== this.counting || !key.startsWith(this.prefix)) {
+      throw new RangeError("pass the receipt of a check with the same name, window and algorithm");
+    }
+    const taken = { id: Buffer.from(id, "hex"), takenAtMs: BigInt(atMs), taken: BigInt(cost) };
+    const adjustment = { ...taken, amount: integer(amount) };
+    return { operations: [{ rateLimit: { limits: [{ ...this.rule(utf8(key)), adjustment }] } }] };
+  }
+
+  private rule(key: Buffer) {
     const { limit, windowMs, algorithm = "sliding_log", burst = 0 } = this.options;
+    const numbers = { limit: BigInt(limit), windowMs: BigInt(windowMs), burst: BigInt(burst) };
+    return { key, algorithm: ALGORITHMS[algorithm], ...numbers };
+  }
+
+  private async send(kv: Kvorum, identifier: string, cost: bigint, { reset = false } = {}) {
     const key = below(this.prefix, identifier);
-    if (cost) refuseComputedWindow(this.kv, this.prefix, identifier, windowMs);
-    const numbers = {
-      limit: BigInt(limit),
-      windowMs: BigInt(windowMs),
-      burst: BigInt(burst),
-      cost,
-    };
-    const rule = { key, algorithm: ALGORITHMS[algorithm], ...numbers, reset };
-    const result = await kv.txn({ operations: [{ rateLimit: { limits: [rule] } }] });
-    return { ...result.results[0].rateLimit!.states[0], logTimeMs: result.logTimeMs };
+    if (cost) refuseComputedWindow(this.kv, this.prefix, identifier, this.options.windowMs);
+    const limits = [{ ...this.rule(key), cost, reset }];
+    const result = await kv.txn({ operations: [{ rateLimit: { limits } }] });
+    return { ...result.results[0].rateLimit!.states[0], logTimeMs: result.logTimeMs, key };
   }
 }

@@ -41,6 +41,8 @@ def holds(check: Check, view: TransactionView) -> Steps[bool]:
         return (yield from is_unchanged(check, view))
     if not check.HasField("range"):
         return _holds_for(check, view, check.key, view.read(check.key))
+    if check.fewer_than:
+        return (yield from _holds_for_few(check, view))
     count = 0
     for key, record in view.scan(*bounds(check.range)):
         yield
@@ -56,6 +58,21 @@ def holds(check: Check, view: TransactionView) -> Steps[bool]:
     if count == 0 and check.empty_as_absent:
         return _holds_for(check, view, b"", None)
     return not check.exists if condition == "exists" else True
+
+
+def _holds_for_few(check: Check, view: TransactionView) -> Steps[bool]:
+    count = matching = 0
+    for key, record in view.scan(*bounds(check.range)):
+        yield
+        if record is None:
+            continue
+        if count == limits.MAX_RANGE_RECORDS or not view.count_reads():
+            raise too_many_records()
+        count += 1
+        matching += _holds_for(check, view, key, record)
+        if matching >= check.fewer_than:
+            return False
+    return True
 
 
 def bounds(selected: KeyRange) -> tuple[bytes, bytes | None]:

@@ -15,7 +15,7 @@ from kvorum_node.machine.commands import UnknownInstruction
 from kvorum_node.machine.steps import Steps
 from kvorum_node.machine.transactions import leases, revisions, streams
 from kvorum_node.machine.transactions.checks import bounds, too_many_records
-from kvorum_node.machine.transactions.rate_limits import Taken, take
+from kvorum_node.machine.transactions.rate_limits import NEVER_MS, Taken, adjust, marker_of, take
 from kvorum_node.machine.transactions.transaction_view import OperationFailed, TransactionView
 from kvorum_node.storage import layout
 from kvorumpb.v1.command_pb2 import (
@@ -303,11 +303,16 @@ def _rate_limit(
     changed: dict[bytes, Taken] = {}
     allowed = True
     for limit in request.limits[:]:
-        key = limit.key
-        state = changed[key].state if key in changed else view.limit(key)
-        if not view.count_reads(len(state) // limits.RATE_LIMIT_LOOK_BYTES):
-            raise too_many_records()
-        outcome = take(limit, state, view.log_time_ms)
+        key, now_ms = limit.key, view.log_time_ms
+        state = _limit_state(key, changed, view)
+        if limit.HasField("adjustment"):
+            marker = marker_of(limit)
+            first = take(marker, _limit_state(marker.key, changed, view), now_ms)
+            outcome = adjust(limit, state, now_ms, is_repeated=not first.changes)
+            if first.changes:
+                changed[marker.key] = first
+        else:
+            outcome = take(limit, state, now_ms)
         taken.append(outcome)
         allowed &= outcome.result.allowed
         if outcome.changes:
@@ -315,9 +320,31 @@ def _rate_limit(
     if allowed:
         for key, outcome in changed.items():
             view.store_limit(key, outcome.state, outcome.expire_time_ms)
+    elif request.required:
+        raise _rate_limited(request, taken)
     result.allowed = allowed
     for outcome in taken:
         result.states.add().CopyFrom(outcome.result if allowed else outcome.untaken())
+
+
+def _limit_state(key: bytes, changed: dict[bytes, Taken], view: TransactionView) -> bytes:
+    state = changed[key].state if key in changed else view.limit(key)
+    if not view.count_reads(len(state) // limits.RATE_LIMIT_LOOK_BYTES):
+        raise too_many_records()
+    return state
+
+
+def _rate_limited(request: RateLimitOperation, taken: list[Taken]) -> OperationFailed:
+    waits_ms = (
+        limit.window_ms if one.result.retry_after_ms == NEVER_MS else one.result.retry_after_ms
+        for limit, one in zip(request.limits, taken, strict=True)
+    )
+    return OperationFailed(
+        OperationError.RATE_LIMITED,
+        "a rate limit has no room, so nothing was written; to get the refusal as a result, and"
+        " apply the other operations, set `required` to false",
+        value=max(waits_ms),
+    )
 
 
 def _integer(value: bytes) -> int:

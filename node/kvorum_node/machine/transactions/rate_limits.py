@@ -7,8 +7,10 @@ Rules:
 - The cost of a request is limited by the size of the state, and the size of the state by the limit.
 
 The window is half open: a request at time t counts up to t + window_ms - 1. A cost of 0 is always
-allowed. Validation refuses a cost that is above the capacity of the limit. If the log contains one
-anyway, it is denied with the longest possible wait.
+allowed. A cost that is above the capacity of the limit is denied with the longest possible wait.
+
+An adjustment corrects the cost of an earlier request. A charge counts like a request that needs no
+room. After a refund, no less is counted than if the request had had the lower cost at once.
 
 The state contains the settings with which it was counted. A request can have other settings:
 
@@ -53,6 +55,9 @@ ALGORITHMS: Final = frozenset(
 )
 """The algorithms that this version knows."""
 
+_MARKERS: Final = b"\0adjusted:"
+_MIN_MARKER_MS: Final = 600_000
+
 _SEAL: Final = struct.Struct(">BI")
 
 
@@ -94,7 +99,7 @@ def take(limit: RateLimit, state: bytes, now_ms: int) -> Taken:
     wait_ms = _wait_ms(counted, limit, now_ms)
     untaken = partial(_result, held, limit, now_ms, wait_ms)
     if limit.cost and not wait_ms:
-        counted = counted.add_cost(limit, now_ms)
+        counted = counted.add(limit, limit.cost, now_ms)
     elif wait_ms or not limit.reset:
         return Taken(untaken(), untaken, False, state, held.expire_time_ms)
     result = _result(counted, limit, now_ms, 0)
@@ -102,9 +107,47 @@ def take(limit: RateLimit, state: bytes, now_ms: int) -> Taken:
     return Taken(result, untaken, kept != state, kept, counted.expire_time_ms)
 
 
+def marker_of(limit: RateLimit) -> RateLimit:
+    """A limit that allows the adjustment once, for longer than its request can count.
+
+    Its key does not contain that of the limit, for which the leader can choose another one later.
+    """
+    return RateLimit(
+        key=_MARKERS + limit.adjustment.id,
+        algorithm=RateLimit.SLIDING_LOG,
+        limit=1,
+        window_ms=max(2 * min(limit.window_ms, limits.MAX_RATE_WINDOW_MS), _MIN_MARKER_MS),
+        cost=1,
+    )
+
+
+def adjust(limit: RateLimit, state: bytes, now_ms: int, *, is_repeated: bool) -> Taken:
+    """Like `take`, for a limit with an adjustment. A repeated one is denied."""
+    if limit.algorithm not in ALGORITHMS or limit.limit < 1 or limit.window_ms < 1:
+        return take(limit, state, now_ms)
+    held, adjustment = _load(limit, state, now_ms), limit.adjustment
+
+    def untaken() -> RateLimitState:
+        result = _result(held, limit, now_ms, 0)
+        result.allowed = not is_repeated
+        return result
+
+    if is_repeated:
+        return Taken(untaken(), untaken, False, state, held.expire_time_ms)
+    if adjustment.amount > 0:
+        counted = held.charge(limit, adjustment.amount, now_ms)
+    else:
+        counted = held.refund(limit, max(min(-adjustment.amount, adjustment.taken), 0), now_ms)
+    kept = counted.encode() if counted.expire_time_ms > now_ms else b""
+    result = _result(counted, limit, now_ms, 0)
+    return Taken(result, untaken, kept != state, kept, counted.expire_time_ms)
+
+
 def is_exhausted(limit: RateLimit, state: bytes, now_ms: int) -> bool:
     """Whether the stored state leaves no room for the cost. This is much cheaper than `take`."""
-    if not state or limit.algorithm not in ALGORITHMS or limit.limit < 1 or limit.window_ms < 1:
+    if not state:
+        return limit.cost > _capacity(limit)
+    if limit.algorithm not in ALGORITHMS or limit.limit < 1 or limit.window_ms < 1:
         return False
     return _load(limit, state, now_ms).remaining(limit, now_ms) < limit.cost
 
@@ -125,8 +168,14 @@ class _Counted(Protocol):
     def reset_after_ms(self, limit: RateLimit, now_ms: int) -> int:
         """The time until the full capacity is available again."""
 
-    def add_cost(self, limit: RateLimit, now_ms: int) -> Self:
-        """The counts after a request with the cost of the limit."""
+    def add(self, limit: RateLimit, cost: int, now_ms: int) -> Self:
+        """The counts after a request with this cost."""
+
+    def charge(self, limit: RateLimit, cost: int, now_ms: int) -> Self:
+        """Like `add`, for a cost that may exceed the limit by any amount."""
+
+    def refund(self, limit: RateLimit, amount: int, now_ms: int) -> Self:
+        """The counts without this much of the request that `limit.adjustment` describes."""
 
     def encode(self) -> bytes:
         """Encode the counts for `_load`."""
@@ -204,19 +253,56 @@ class _Log:
     def reset_after_ms(self, limit: RateLimit, now_ms: int) -> int:
         return max(self.newest_ms + limit.window_ms - now_ms, 0) if self.newest else 0
 
-    def add_cost(self, limit: RateLimit, now_ms: int) -> _Log:
+    def add(self, limit: RateLimit, cost: int, now_ms: int) -> _Log:
         if not self.newest:
-            return _Log(limit.window_ms, now_ms, now_ms, limit.cost)
+            return _Log(limit.window_ms, now_ms, now_ms, cost)
         if now_ms <= self.newest_ms:
-            return replace(self, window_ms=limit.window_ms, newest=self.newest + limit.cost)
+            return replace(self, window_ms=limit.window_ms, newest=self.newest + cost)
         return _Log(
             window_ms=limit.window_ms,
             newest_ms=now_ms,
             oldest_ms=self.oldest_ms,
-            newest=limit.cost,
+            newest=cost,
             older=self.older + self.newest,
             runs=self.runs + _run(self.newest, now_ms - self.newest_ms),
         )
+
+    def charge(self, limit: RateLimit, cost: int, now_ms: int) -> _Log:
+        # The size of the state stays limited: beyond the highest limit, a charge gets no entry.
+        is_full = self.newest + self.older > limits.MAX_SLIDING_LOG_LIMIT
+        is_long = is_full and len(self.runs) > limits.MAX_SLIDING_LOG_LIMIT
+        return self.add(limit, cost, self.newest_ms if is_long else now_ms)
+
+    def refund(self, limit: RateLimit, amount: int, now_ms: int) -> _Log:
+        at_ms = limit.adjustment.taken_at_ms
+        if at_ms == self.newest_ms and amount < self.newest:
+            return replace(self, newest=self.newest - amount)
+        # The positions in `runs` of the entry at `time_ms`, and of the one before it.
+        time_ms, begin, before = self.oldest_ms, 0, 0
+        while time_ms < at_ms and begin < len(self.runs):
+            _, distance_ms, end = _read_run(self.runs, begin)
+            time_ms, begin, before = time_ms + distance_ms, end, begin
+        if time_ms != at_ms or not self.newest:
+            return self
+        if begin == len(self.runs):
+            return self._without_newest(before)
+        count, distance_ms, end = _read_run(self.runs, begin)
+        head, rest, older = self.runs[:begin], self.runs[end:], self.older - min(amount, count)
+        if amount < count:
+            return replace(self, older=older, runs=head + _run(count - amount, distance_ms) + rest)
+        if not head:
+            return replace(self, older=older, runs=rest, oldest_ms=time_ms + distance_ms)
+        earlier, gap_ms, _ = _read_run(head, before)
+        runs = head[:before] + _run(earlier, gap_ms + distance_ms) + rest
+        return replace(self, older=older, runs=runs)
+
+    def _without_newest(self, last: int) -> _Log:
+        """`last` is the position of the last entry in `runs`, which becomes the newest one."""
+        if not self.runs:
+            return _Log(self.window_ms)
+        count, distance_ms, _ = _read_run(self.runs, last)
+        newest_ms, older = self.newest_ms - distance_ms, self.older - count
+        return replace(self, newest_ms=newest_ms, newest=count, older=older, runs=self.runs[:last])
 
     def encode(self) -> bytes:
         span_ms = self.newest_ms - self.oldest_ms
@@ -310,9 +396,20 @@ class _Counter:
         windows = 2 if current else 1 if previous else 0
         return windows * limit.window_ms - now_ms % limit.window_ms if windows else 0
 
-    def add_cost(self, limit: RateLimit, now_ms: int) -> _Counter:
+    def add(self, limit: RateLimit, cost: int, now_ms: int) -> _Counter:
         current, previous = self._counts_at(limit.window_ms, now_ms)
-        return _Counter(limit.window_ms, now_ms, current + limit.cost, previous)
+        return _Counter(limit.window_ms, now_ms, current + cost, previous)
+
+    def charge(self, limit: RateLimit, cost: int, now_ms: int) -> _Counter:
+        return self.add(limit, cost, now_ms)
+
+    def refund(self, limit: RateLimit, amount: int, now_ms: int) -> _Counter:
+        window_ms = limit.window_ms
+        counts = list(self._counts_at(window_ms, now_ms))
+        age = now_ms // window_ms - limit.adjustment.taken_at_ms // window_ms
+        if 0 <= age < len(counts):
+            counts[age] = max(counts[age] - amount, 0)
+        return _Counter(window_ms, now_ms, *counts)
 
     def encode(self) -> bytes:
         numbers = (self.window_ms, self.at_ms, self.current, self.previous)
@@ -367,9 +464,24 @@ class _Level:
     def reset_after_ms(self, limit: RateLimit, now_ms: int) -> int:
         return _divide_rounding_up(self._level_at(limit, now_ms), limit.limit)
 
-    def add_cost(self, limit: RateLimit, now_ms: int) -> _Level:
-        level = self._level_at(limit, now_ms) + limit.cost * limit.window_ms
+    def add(self, limit: RateLimit, cost: int, now_ms: int) -> _Level:
+        level = self._level_at(limit, now_ms) + cost * limit.window_ms
         return _Level(limit.window_ms, limit.limit, now_ms, level)
+
+    def charge(self, limit: RateLimit, cost: int, now_ms: int) -> _Level:
+        # The expiry time must fit into 64 bits.
+        highest = limit.limit * (limit.window_ms + limits.MAX_RATE_WINDOW_MS)
+        charged = self.add(limit, cost, now_ms)
+        return replace(charged, level=min(charged.level, highest))
+
+    def refund(self, limit: RateLimit, amount: int, now_ms: int) -> _Level:
+        # The state does not tell whose cells have leaked out. They may all be of this request, and
+        # a refund of them would take away those of later requests.
+        adjustment = limit.adjustment
+        leaked = limit.limit * max(now_ms - adjustment.taken_at_ms, 0)
+        left = max(adjustment.taken * limit.window_ms - leaked, 0)
+        level = self._level_at(limit, now_ms) - min(amount * limit.window_ms, left)
+        return _Level(limit.window_ms, limit.limit, now_ms, max(level, 0))
 
     def encode(self) -> bytes:
         numbers = (self.window_ms, self.limit, self.at_ms, self.level)

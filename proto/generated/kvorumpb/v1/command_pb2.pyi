@@ -491,6 +491,7 @@ class Check(_message.Message):
     RANGE_FIELD_NUMBER: _builtins.int
     COMPARISON_FIELD_NUMBER: _builtins.int
     EMPTY_AS_ABSENT_FIELD_NUMBER: _builtins.int
+    FEWER_THAN_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """Empty if `range` is set."""
     revision: _builtins.int
@@ -517,6 +518,10 @@ class Check(_message.Message):
     """Not for `exists` and `unchanged_since`. Values are ordered by their bytes. Feature level 6."""
     empty_as_absent: _builtins.bool
     """Check a range without records like an absent key. Feature level 6."""
+    fewer_than: _builtins.int
+    """If it is not 0, the check holds if the condition holds for fewer records of the range than this
+    number. With `exists: true`, all records count. Not for `unchanged_since`. Feature level 9.
+    """
     @_builtins.property
     def range(self) -> Global___KeyRange:
         """Apply the condition to a range instead of a key. Conditions other than `exists` and
@@ -538,10 +543,11 @@ class Check(_message.Message):
         range: Global___KeyRange | None = ...,
         comparison: Global___Check.Comparison.ValueType = ...,
         empty_as_absent: _builtins.bool = ...,
+        fewer_than: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["condition", b"condition", "created_revision", b"created_revision", "exists", b"exists", "lease", b"lease", "range", b"range", "revision", b"revision", "unchanged_since", b"unchanged_since", "value", b"value", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["comparison", b"comparison", "condition", b"condition", "created_revision", b"created_revision", "empty_as_absent", b"empty_as_absent", "exists", b"exists", "key", b"key", "lease", b"lease", "range", b"range", "revision", b"revision", "unchanged_since", b"unchanged_since", "value", b"value", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["comparison", b"comparison", "condition", b"condition", "created_revision", b"created_revision", "empty_as_absent", b"empty_as_absent", "exists", b"exists", "fewer_than", b"fewer_than", "key", b"key", "lease", b"lease", "range", b"range", "revision", b"revision", "unchanged_since", b"unchanged_since", "value", b"value", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_condition: _TypeAlias = _typing.Literal["revision", "exists", "version", "value", "unchanged_since", "created_revision", "lease"]  # noqa: Y015
     _WhichOneofArgType_condition: _TypeAlias = _typing.Literal["condition", b"condition"]  # noqa: Y015
@@ -1091,6 +1097,9 @@ class RateLimitOperation(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     LIMITS_FIELD_NUMBER: _builtins.int
+    REQUIRED_FIELD_NUMBER: _builtins.int
+    required: _builtins.bool
+    """Fail the transaction with RATE_LIMITED if a limit has no room. Feature level 9."""
     @_builtins.property
     def limits(self) -> _containers.RepeatedCompositeFieldContainer[Global___RateLimit]:
         """Up to 16."""
@@ -1099,10 +1108,11 @@ class RateLimitOperation(_message.Message):
         self,
         *,
         limits: _abc.Iterable[Global___RateLimit] | None = ...,
+        required: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["limits", b"limits"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["limits", b"limits", "required", b"required"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1155,6 +1165,7 @@ class RateLimit(_message.Message):
     COST_FIELD_NUMBER: _builtins.int
     BURST_FIELD_NUMBER: _builtins.int
     RESET_FIELD_NUMBER: _builtins.int
+    ADJUSTMENT_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """Identifies what is limited, such as "login:bob"."""
     algorithm: Global___RateLimit.Algorithm.ValueType
@@ -1162,13 +1173,18 @@ class RateLimit(_message.Message):
     """How much can be taken in `window_ms`."""
     window_ms: _builtins.int
     cost: _builtins.int
-    """How much to take, usually 1. Required by Txn, except with `reset`. 0 is always allowed: it
-    takes nothing, and returns the state of the limit.
+    """How much to take, usually 1. Required by Txn, except with `reset` or `adjustment`. 0 is always
+    allowed: it takes nothing, and returns the state of the limit. A cost above `limit` or `burst` is refused
+    with the highest int64 as `retry_after_ms`.
     """
     burst: _builtins.int
     """Only for GCRA: how much can be taken at once, at most `limit`. 0 is the same as `limit`."""
     reset: _builtins.bool
     """Forget everything that was taken before."""
+    @_builtins.property
+    def adjustment(self) -> Global___Adjustment:
+        """Correct the cost of an earlier request instead. Not with `cost` and `reset`. Feature level 9."""
+
     def __init__(
         self,
         *,
@@ -1179,14 +1195,55 @@ class RateLimit(_message.Message):
         cost: _builtins.int = ...,
         burst: _builtins.int = ...,
         reset: _builtins.bool = ...,
+        adjustment: Global___Adjustment | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["adjustment", b"adjustment"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["algorithm", b"algorithm", "burst", b"burst", "cost", b"cost", "key", b"key", "limit", b"limit", "reset", b"reset", "window_ms", b"window_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adjustment", b"adjustment", "algorithm", b"algorithm", "burst", b"burst", "cost", b"cost", "key", b"key", "limit", b"limit", "reset", b"reset", "window_ms", b"window_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RateLimit: _TypeAlias = RateLimit  # noqa: Y015
+
+@_typing.final
+class Adjustment(_message.Message):
+    """Corrects the cost of a request that a rate limit has allowed. It needs no room. The limit is only
+    reported as not allowed if it remembers the `id`.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    TAKEN_AT_MS_FIELD_NUMBER: _builtins.int
+    TAKEN_FIELD_NUMBER: _builtins.int
+    AMOUNT_FIELD_NUMBER: _builtins.int
+    id: _builtins.bytes
+    """1 to 32 random bytes, chosen once for the request. A further adjustment with the same ID has no
+    effect for two windows, and for at least ten minutes.
+    """
+    taken_at_ms: _builtins.int
+    """The `log_time_ms` of the result of the request, and its cost."""
+    taken: _builtins.int
+    amount: _builtins.int
+    """A positive amount counts from now on, and may exceed the limit. A negative one is a refund of at
+    most `taken`, and only of what the request still occupies. For GCRA, that is `taken` minus all
+    that the limit has recovered since the request.
+    """
+    def __init__(
+        self,
+        *,
+        id: _builtins.bytes = ...,
+        taken_at_ms: _builtins.int = ...,
+        taken: _builtins.int = ...,
+        amount: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amount", b"amount", "id", b"id", "taken", b"taken", "taken_at_ms", b"taken_at_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Adjustment: _TypeAlias = Adjustment  # noqa: Y015
 
 @_typing.final
 class KeyLease(_message.Message):
@@ -1768,8 +1825,8 @@ class RateLimitResult(_message.Message):
     ALLOWED_FIELD_NUMBER: _builtins.int
     STATES_FIELD_NUMBER: _builtins.int
     allowed: _builtins.bool
-    """True if every limit had room. Only then was anything taken. Warning: the transaction succeeds
-    and runs its other operations also if this is false.
+    """True if every limit had room. Only then was anything taken. Warning: without `required`, the
+    transaction succeeds and runs its other operations also if this is false.
     """
     @_builtins.property
     def states(self) -> _containers.RepeatedCompositeFieldContainer[Global___RateLimitState]:
@@ -1896,6 +1953,8 @@ class OperationError(_message.Message):
         """The stream has ended, or has lost its writer."""
         NOT_A_STREAM: OperationError._Reason.ValueType  # 20
         """The record "state" below the prefix of an append has another value than that of a stream."""
+        RATE_LIMITED: OperationError._Reason.ValueType  # 21
+        """A limit of a RateLimitOperation with `required` has no room."""
 
     class Reason(_Reason, metaclass=_ReasonEnumTypeWrapper): ...
     REASON_UNSPECIFIED: OperationError.Reason.ValueType  # 0
@@ -1951,6 +2010,8 @@ class OperationError(_message.Message):
     """The stream has ended, or has lost its writer."""
     NOT_A_STREAM: OperationError.Reason.ValueType  # 20
     """The record "state" below the prefix of an append has another value than that of a stream."""
+    RATE_LIMITED: OperationError.Reason.ValueType  # 21
+    """A limit of a RateLimitOperation with `required` has no room."""
 
     REASON_FIELD_NUMBER: _builtins.int
     OPERATION_FIELD_NUMBER: _builtins.int
@@ -1968,7 +2029,8 @@ class OperationError(_message.Message):
     owner: _builtins.bytes
     value: _builtins.int
     """With OUT_OF_BOUNDS: the integer, which is unchanged. With TOO_MANY_*: the number that would
-    exceed the limit.
+    exceed the limit. With RATE_LIMITED: the milliseconds until all limits have room, where a cost
+    that is never allowed counts as one window.
     """
     has_ttl: _builtins.bool
     """With OUT_OF_BOUNDS: as in AddResult."""

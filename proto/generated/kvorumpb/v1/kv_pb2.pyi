@@ -63,6 +63,7 @@ entry `truncated` names the entries that were cut, separated by commas. An error
   KEY_NOT_FOUND        NOT_FOUND             operation
   LEASE_NOT_FOUND      NOT_FOUND             operation
   LEASE_EXISTS         ALREADY_EXISTS        operation
+  RATE_LIMITED         FAILED_PRECONDITION   operation, retry_after_ms
   STREAM_ENDED         FAILED_PRECONDITION   operation
   OPERATION_FAILED     FAILED_PRECONDITION   operation; the prefix of an append is no stream
   FEATURE_UNAVAILABLE  FAILED_PRECONDITION   level; the cluster has a lower feature level
