@@ -8,7 +8,8 @@ import session from "express-session";
 import { expressStore, Kvorum } from "kvorum";
 
 const kv = await Kvorum.connect({ timeoutMs: 60_000 });
-const store = expressStore(session, kv, { loginFields: ["user", "verified"] });
+const name = process.env.STORE_NAME;
+const store = expressStore(session, kv, { name, loginFields: ["user", "verified"] });
 const options = { resave: false, saveUninitialized: false, rolling: true };
 const app = express().use(session({ store, secret: "test", cookie: { maxAge: 1e6 }, ...options }));
 const fieldsOf = ({ cookie: _, ...fields }) => fields;

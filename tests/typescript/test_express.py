@@ -6,6 +6,8 @@ import os
 import re
 import shutil
 import subprocess
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +21,8 @@ from tests.support.sources import ROOT
 from tests.support.typescript import both
 from tests.support.typescript_calls import COUNTING
 from tests.support.typescript_manual import REFERENCE, SHOP
+from tests.support.web.browser import chromium
+from tests.support.web.consoles import console_of
 from tests.support.web.overlapping import Answer, Steps, check_model
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -63,13 +67,14 @@ class ExpressSite:
         return json.loads(await self._process.stdout.readline())
 
 
-@pytest.mark.parametrize("user", [None, "ann"])
-async def test_overlapping_requests(node: SecuredNode, site: Path, user: str | None) -> None:
+@asynccontextmanager
+async def express_site(node: SecuredNode, site: Path, name: str) -> AsyncIterator[ExpressSite]:
     shutil.copy(ROOT / "tests/typescript/express-overlaps.js", site)
     variables = os.environ | {
         "KVORUM_TARGET": f"localhost:{node.address.rpartition(':')[2]}",
         "KVORUM_TLS_CA": str(node.certificates.tls().ca),
         "KVORUM_TOKEN": node.tokens["administrator"],
+        "STORE_NAME": name,
     }
     process = await asyncio.create_subprocess_exec(
         *("node", "express-overlaps.js"),
@@ -79,10 +84,38 @@ async def test_overlapping_requests(node: SecuredNode, site: Path, user: str | N
         stdout=subprocess.PIPE,
     )
     try:
-        await check_model(ExpressSite(process), user)
+        yield ExpressSite(process)
     finally:
         process.kill()
         await process.wait()
+
+
+@pytest.mark.parametrize("user", [None, "ann"])
+async def test_overlapping_requests(node: SecuredNode, site: Path, user: str | None) -> None:
+    async with express_site(node, site, "sessions") as express:
+        await check_model(express, user)
+
+
+async def test_the_console_does_not_undo_a_logout(node: SecuredNode, site: Path) -> None:
+    """The name of the store does not say that it has sessions."""
+    async with (
+        express_site(node, site, "logins") as express,
+        node.store("administrator") as kv,
+        console_of(kv) as console,
+        chromium() as browser,
+    ):
+        page = await browser.new_page(base_url=console.origin)
+        await page.goto(f"/changes?token={console.secret.token}")
+        _, log_in = await express.begin("", [("set", "user", "ann-the-user")])
+        _, [cookie] = await log_in()
+        _, log_out = await express.begin(cookie.partition(";")[0], [("end",)])
+        await log_out()
+        await page.get_by_role("row", name="delete").get_by_role("link").wait_for()
+        assert "ann-the-user" not in await page.content()
+        await page.get_by_role("row", name="delete").get_by_role("link").click()
+        await page.get_by_role("link", name="Show the contents").click()
+        await page.get_by_text("ann-the-user").wait_for()
+        assert await page.get_by_role("button", name="Restore").count() == 0
 
 
 async def test_the_shared_vectors(site: Path) -> None:

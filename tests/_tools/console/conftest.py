@@ -112,11 +112,17 @@ async def visit(browser: Browser, guarded: GuardedCluster) -> AsyncIterator[Visi
     tabs: list[Tab] = []
 
     async def open_tab(
-        path: str, user: str = "administrator", kv: KV | None = None, **options: Any
+        path: str,
+        user: str = "administrator",
+        kv: KV | None = None,
+        has_touch: bool = False,
+        **options: Any,
     ) -> Tab:
         console = guarded.console(user, **options) if kv is None else console_of(kv, **options)
         address = await stack.enter_async_context(console)
-        context = await browser.new_context(base_url=address.origin, viewport=DESKTOP)
+        context = await browser.new_context(
+            base_url=address.origin, viewport=DESKTOP, has_touch=has_touch
+        )
         stack.push_async_callback(context.close)
         tab = Tab(await context.new_page(), address.origin)
         tabs.append(tab)

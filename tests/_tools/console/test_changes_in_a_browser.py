@@ -61,6 +61,21 @@ async def test_a_pause_and_a_failover_leave_no_gap(
         await guarded.local.restart(leader)
 
 
+async def test_a_pause_loses_no_change_that_the_page_can_keep(visit: Visit, store: KV) -> None:
+    page = (await visit("/changes?prefix=k")).page
+    await page.get_by_role("button", name="Pause").click()
+    for numbers in (range(512), range(512, 600)):
+        flood = store.atomic()
+        for number in numbers:
+            flood.put(f"k{number}", number)
+        await flood.commit()
+    for number in range(80):
+        await store.put("other", number)
+    await page.get_by_role("button", name="Resume").click()
+    await expect(page.locator(KEYS)).to_have_count(600)
+    await expect(page.get_by_text("too many")).to_have_count(0)
+
+
 async def test_eight_tabs_keep_working_and_keep_a_limited_number_of_rows(
     visit: Visit, store: KV
 ) -> None:

@@ -17,9 +17,9 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(changes, "STORE_SECONDS", 60)
 
 
-async def following(web: httpx.AsyncClient, since: int) -> tuple[int, str]:
+async def following(web: httpx.AsyncClient, since: int, backlog: int = 0) -> tuple[int, str]:
     """The revision at which the browser continues, and the rows."""
-    answer = await web.get("/changes/following", params={"since": since})
+    answer = await web.get("/changes/following", params={"since": since, "backlog": backlog})
     return int(re.search(r'data-revision="(\d+)"', answer.text)[1]), answer.text
 
 
@@ -35,7 +35,8 @@ async def test_a_backlog_arrives_in_batches_and_a_flood_is_skipped(
         revision, rows = await following(web, since)
         assert (revision, re.findall(r'key=(\w+)"', rows)) == (min(since + 2, 31), keys)
         assert "missed" not in rows
-    revision, rows = await following(web, 0)
+    assert (await following(web, 0))[0] == 2
+    revision, rows = await following(web, 0, changes.MAX_BACKLOG)
     assert (revision, "skips from revision 2 to 31" in rows) == (31, True)
     assert "<tr>" not in (await following(web, revision))[1]
 

@@ -33,7 +33,8 @@ async def fill(kv: KV, **more: Index) -> None:
 
 
 async def find(web: httpx.AsyncClient, index: str, value: str, match: str = "") -> httpx.Response:
-    query = {"prefix": "{u}:", "index": f"{{u}}:{index}", "value": value, "match": match}
+    """A bar separates the texts of the inputs."""
+    query = {"prefix": "{u}:", "index": f"{{u}}:{index}", "value": value.split("|"), "match": match}
     return await web.get("/keys", params=query)
 
 
@@ -53,13 +54,13 @@ async def test_records_are_found_by_a_value_or_its_beginning_in_pages(
         ("age", "37"): "0",
         ("price", "12.50"): "0",
         ("place", "Rome"): "02",
-        ("place", "Rome, 370"): "2",
-        ("place", r"Rome\x2c Ohio"): "1",
+        ("place", "Rome|370"): "2",
+        ("place", "Rome, Ohio|"): "1",
         ("place", "Ro", "beginning"): "021",
         ("code", "42"): "012",
         ("domain", "b.org"): "2",
         ("pair", "Rome"): "02",
-        ("pair", "Rome, 370"): "2",
+        ("pair", "Rome|370"): "2",
         ("pair", "Ro", "beginning"): "021",
     }.items():
         page, found = await find(site, *search), ""
@@ -70,6 +71,7 @@ async def test_records_are_found_by_a_value_or_its_beginning_in_pages(
                 break
             page = await site.get(html.unescape(following[1]))
         assert found == expected, search
+    assert "pair (Part 1, Part 2)" in page.text
 
 
 async def test_values_and_errors_have_the_types_of_the_catalog(
@@ -82,6 +84,7 @@ async def test_values_and_errors_have_the_types_of_the_catalog(
     new = {"key": "{u}:9", "value": '{"age": "thirty"}', "format": "JSON", "ttl": ""}
     for page in (
         await find(web, "age", "thirty"),
+        await find(web, "age", "true"),
         await find(web, "age", "3", "beginning"),
         await web.post("/record/new", data=new),
     ):
@@ -97,8 +100,8 @@ async def test_null_in_a_later_field_is_found_as_it_is_shown(
     await Collection(memory, "{u}").put(3, {"city": "Rome", "age": None, "team": "red"})
     assert '<dd class="mono">Rome, null</dd>' in (await web.get("/record?key={u}:3")).text
     for search, expected in {
-        ("place", "Rome, null"): "3",
-        ("team", "Rome, null"): "02",
+        ("place", "Rome|null"): "3",
+        ("team", "Rome|null"): "02",
         ("mail", "null"): "",
         ("code", "null"): "",
     }.items():

@@ -3,6 +3,7 @@
 import asyncio
 import html
 import re
+from itertools import product
 from pathlib import Path
 
 import httpx
@@ -97,9 +98,10 @@ async def test_a_session_can_be_ended_but_not_written(web: httpx.AsyncClient, me
     asked = await web.get("/keys/delete?prefix=login:")
     await web.post("/keys/delete", data=hidden_fields(asked, "/keys/delete")[0])
     for entry in entries:
-        form = NEW | {"key": entry.key, "revision": 0, "restored": entry.revision, "ttl": "1h"}
-        for action in ("new", "edit", "restore"):
-            assert "would damage" in (await web.post(f"/record/{action}", data=form)).text
+        form = NEW | {"key": entry.key, "revision": 0, "restored": entry.revision}
+        for action, ttl in product(("new", "edit", "restore"), ("", "1h")):
+            answer = await web.post(f"/record/{action}", data=form | {"ttl": ttl})
+            assert "would damage" in answer.text
     assert (await sessions.get(token), len(await memory.list())) == (None, 0)
 
 
@@ -111,6 +113,11 @@ async def test_a_session_can_be_ended_but_not_written(web: httpx.AsyncClient, me
         ("expiring:sessions:Zq3-Xk9_Lm2Vb7Rt5Yw1Nc8Hd4Jf6Gs0", True),
         ("sessions:shop:Zq3-Xk9_Lm2Vb7Rt5Yw1Nc8Hd4Jf6Gs0PaUeIoTy-Kx", True),
         ("expiring:admin-sessions:3f1c2b9e-7a44-4c0e-9d53-0a1b2c3d4e5f", True),
+        ("logins:myapp:Zq3-Xk9_Lm2Vb7Rt5Yw1Nc8Hd4Jf6Gs0PaUeIoTy-Kx", True),
+        ("logins:replaced:session_Zq3-Xk9_Lm2Vb7Rt5Yw1Nc8Hd4Jf6Gs0PaUeIoTy-Kx", True),
+        ("expiring:logins:Zq3-Xk9_Lm2Vb7Rt5Yw1Nc8Hd4Jf6Gs0", True),
+        (f"expiring:logins:replaced:{'0a' * 32}", True),
+        ("login:Zq3-Xk9_Lm2Vb7Rt:tokens", True),
         ("chat:session:3f1c2b9e-7a44-4c0e-9d53-0a1b2c3d4e5f", False),
         ("article:how-to-build-a-replicated-key-value-store-1", False),
     ],
@@ -193,6 +200,19 @@ async def test_a_form_does_not_outlive_its_namespace(web: httpx.AsyncClient, mem
         answer = await web.post(f"/ns/shop{action}", data=form | NEW)
         assert (answer.status_code, "dropped and created again" in answer.text) == (409, True)
     assert (await memory.namespace("shop").get("a")).value == "new"
+
+
+async def test_a_record_leads_back_only_to_a_list_of_the_console(
+    web: httpx.AsyncClient, memory: KV
+) -> None:
+    await memory.put("a", 1)
+    for back, is_list in (
+        ("/ns/a/1/keys?part=a", True),
+        ("//keys", False),
+        ("/keys/export", False),
+    ):
+        page = await web.get("/record", params={"key": "a", "back": back})
+        assert (f'href="{back}">Back to the list' in page.text) == is_list
 
 
 def test_every_form_names_its_namespace() -> None:

@@ -1,24 +1,40 @@
 """The rules for all pages, in a browser: clicks, patterns, freshness, typed text and secrets."""
 
 import asyncio
+import pickle
 import re
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from datetime import timedelta
+from pathlib import Path
 from typing import Any
 
+import msgpack
 import pytest
 import pytest_asyncio
+from flask import Flask, session
+from flask_session import Session
 from playwright.async_api import Locator, Page, Route, expect
 
 import kvorum
 from kvorum import KV, Entry
 from kvorum._tools.console.namespace_list import NamespaceList
 from kvorum.errors import NoLeader
-from kvorum.patterns import Collection, FeatureFlags, Index, Lock, Queue, SessionStore, Unique
+from kvorum.integrations.cachelib import KvorumCache
+from kvorum.integrations.shared_store import close_shared_stores
+from kvorum.patterns import (
+    Collection,
+    FeatureFlags,
+    Index,
+    Lock,
+    Queue,
+    SessionStore,
+    Stream,
+    Unique,
+)
 from tests.support.client.jobs import fail, take
-from tests.support.web.browser import Visit
-from tests.support.web.consoles import HTML, READABLE, GuardedCluster
+from tests.support.web.browser import Visit, chromium
+from tests.support.web.consoles import HTML, READABLE, GuardedCluster, console_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 
@@ -105,6 +121,29 @@ async def test_a_double_click_sends_one_request(visit: Visit, local: KV) -> None
     assert (await queue.statistics()).dead == 1
 
 
+async def test_a_double_tap_has_one_effect(visit: Visit, local: KV) -> None:
+    queue = Queue(local, "mails")
+    for number in range(3):
+        await queue.put(number)
+    await fail(queue, 3)
+    await FeatureFlags(local).set("a")
+    page = (await visit("/", kv=local, has_touch=True)).page
+    for start, address, target in (
+        (1000, "/queues/jobs?name=mails&state=dead", button(page, "Retry the")),
+        (1001, "/flags", page.get_by_role("switch")),
+    ):
+        await page.clock.set_fixed_time(start)
+        await page.goto(address)
+        async with page.expect_event("load"):
+            await target.tap()
+        await page.clock.set_fixed_time(start + 0.2)
+        await target.tap()
+        async with page.expect_response("**/health"):  # A further form would have been sent.
+            pass
+    assert (await queue.statistics()).dead == 2
+    assert not (await FeatureFlags(local).get("a")).enabled
+
+
 async def test_an_action_returns_to_the_search(visit: Visit, local: KV) -> None:
     queue = Queue(local, "mails")
     for name in ("ann1", "bob", "ann2", "ann3"):
@@ -126,6 +165,45 @@ async def test_an_action_returns_to_the_search(visit: Visit, local: KV) -> None:
         await rows.get_by_role("link").first.click()
         await tab.confirm("Delete", "Delete")
         await expect(rows).to_have_count(left)
+
+
+async def test_each_action_on_a_record_keeps_the_search_by_an_index(
+    visit: Visit, local: KV
+) -> None:
+    indexes = {"age": Index("age", type=int), "place": Index(("city", "age"), type=(str, int))}
+    customer = {"city": "Washington, D.C.", "age": 37}
+    await Collection(local, "customers", indexes=indexes).put_many({1: customer, 2: customer})
+    tab = await visit("/keys?prefix=customers", kv=local)
+    page = tab.page
+    await page.get_by_role("combobox", name="Index").select_option(label="place (city, age)")
+    await page.get_by_role("textbox", name="city").fill("Washington, D.C.")
+    await page.get_by_role("textbox", name="age").fill("37")
+    await button(page, "Find").click()
+    await expect(page.get_by_role("cell", name='"Washington, D.C.", 37')).to_have_count(2)
+    search = page.url
+    await page.set_viewport_size({"width": 360, "height": 740})
+    overflows = "all => all.some(one => one.scrollWidth > one.clientWidth)"
+    assert not await page.locator("th").evaluate_all(overflows)
+
+    await link(page, "customers:1").click()
+    await link(page, "Edit").click()
+    await page.get_by_label("Value").fill('{"city": "Washington, D.C.", "age": 37, "vip": true}')
+    await button(page, "Save").click()
+    await page.get_by_label("New TTL").fill("999999d")
+    await button(page, "Set").click()
+    await expect(page.locator(".notice.bad")).to_contain_text('"999999d" is not a TTL')
+    await expect(page.get_by_label("New TTL")).to_have_value("999999d")
+    await page.get_by_label("New TTL").fill("1h")
+    await button(page, "Set").click()
+    await expect(page.get_by_text("The TTL was set")).to_be_visible()
+    await link(page, "History").click()
+    await tab.confirm("Restore revision", "Restore")
+    await expect(page.get_by_text("Restored revision")).to_be_visible()
+    await expect(link(page, "Back to the list")).to_have_attribute(
+        "href", search.removeprefix(tab.origin)
+    )
+    await tab.confirm("Delete", "Delete")
+    await expect(page).to_have_url(search)
 
 
 async def test_the_namespace_of_the_menu_is_used(visit: Visit, local: KV) -> None:
@@ -159,6 +237,67 @@ async def test_an_ended_session_cannot_be_restored(visit: Visit, local: KV) -> N
     await expect(page.get_by_text("An ended session cannot be restored")).to_be_visible()
 
 
+async def test_an_ended_session_cannot_be_created(visit: Visit, local: KV) -> None:
+    sessions = SessionStore(local, ttl=600, lifetime=6000)
+    token, created = await sessions.create("ann")
+    tab = await visit(f"/record?key=session:{created.id}:end", kv=local)
+    page = tab.page
+    await tab.confirm("Delete", "Delete")
+    await link(page, "Open its history").click()
+    await link(page, "Value").click()
+    await expect(page.get_by_text("This key does not exist")).to_be_visible()
+    await expect(link(page, "Create the key")).to_have_count(0)
+    await page.goto(f"/record/new?key=session:{created.id}:end")
+    await page.get_by_label("Value").fill("1")
+    await button(page, "Create").click()
+    await expect(page.locator(".notice.bad")).to_contain_text("undo a logout")
+    assert await sessions.get(token) is None
+
+
+async def test_a_logout_of_flask_with_other_prefixes_stays(visit: Visit, tmp_path: Path) -> None:
+    app, cache = Flask(__name__), KvorumCache(str(tmp_path), prefix="logins")
+    app.config |= {
+        "SESSION_TYPE": "cachelib",
+        "SESSION_CACHELIB": cache,
+        "SESSION_KEY_PREFIX": "myapp:",
+    }
+    Session(app)
+    app.add_url_rule("/in", "in", lambda: session.update(user="ann") or "")
+    app.add_url_rule("/out", "out", lambda: session.clear() or "")
+    client = app.test_client()
+    async with kvorum.open(tmp_path) as kv:
+        page = (await visit("/changes?prefix=logins:myapp:", kv=kv)).page
+        for path in ("/in", "/out"):
+            await asyncio.to_thread(client.get, path)
+        await page.get_by_role("row", name="delete").get_by_role("link").click()
+        await link(page, "Show the contents").click()
+        await expect(page.get_by_role("heading", name="Revision")).to_be_visible()
+        await expect(button(page, "Restore")).to_have_count(0)
+        await page.close()
+    await asyncio.to_thread(close_shared_stores)
+
+
+async def test_a_reader_of_one_stream_follows_it(
+    visit: Visit, store: KV, guarded: GuardedCluster
+) -> None:
+    await guarded.add_user("listener", read=["stream:chat"])
+    chat = Stream(store, f"chat:{HTML}", ttl=600, type="text")
+    await chat.append(HTML)
+    tab = await visit("/streams", user="listener")
+    page = tab.page
+    await expect(page.get_by_text("You may not list these streams")).to_be_visible()
+    await page.get_by_label("Name begins with").fill("chat")
+    await page.keyboard.press("Enter")
+    await expect(page.get_by_role("cell", name="open")).to_be_visible()
+    await tab.check("streams")
+    await link(page, "chat:").click()
+    await chat.append("password: hunter2")
+    await expect(page.locator("td.mono:last-child")).to_have_text(["password: •••", HTML])
+    await tab.check("stream")
+    await link(page, "Show the contents").click()
+    await expect(page.get_by_text("hunter2")).to_be_visible()
+
+
 async def test_a_catalog_cannot_be_deleted(visit: Visit, local: KV) -> None:
     await Collection(local, "user", indexes={"mail": Unique("mail")}).put(1, {"mail": "ann"})
     page = (await visit("/record?key=collection:user", kv=local)).page
@@ -171,7 +310,8 @@ async def test_a_catalog_cannot_be_deleted(visit: Visit, local: KV) -> None:
 async def test_a_restored_record_gets_the_ttl_that_the_dialog_shows(
     visit: Visit, local: KV, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await local.put("a", 1)
+    first = await local.put("a", 1)
+    await local.put("a", 2)
     history = KV.history
 
     async def aged(*arguments: Any, **options: Any) -> AsyncIterator[Entry[Any]]:
@@ -187,12 +327,13 @@ async def test_a_restored_record_gets_the_ttl_that_the_dialog_shows(
     await tab.confirm("Delete", "Delete")
     await expect(page.get_by_text("Deleted a.")).to_be_visible()
     await page.goto("/record/history?key=a")
-    await button(page, "Restore").click()
+    await button(page, f"Restore revision {first}").click()
     question = await page.get_by_role("dialog").text_content()
     await page.get_by_role("dialog").get_by_role("button", name="Restore").click()
     await expect(page.get_by_text("Restored revision")).to_be_visible()
     assert 0 < await local.ttl("a") <= 300
-    assert re.search("its TTL is [1-5]m", question)
+    assert re.search("last had a TTL.* its TTL is [1-5]m", question)
+    assert (await local.get("a")).value == 1
 
 
 # A page is current, or says that it is not.
@@ -281,9 +422,64 @@ async def test_rules_survive_explain(visit: Visit, local: KV, after_an_error: bo
     await button(page, "Explain").click()
     await expect(page.locator("#answer")).to_be_visible()
     await expect(page.get_by_label("One user id")).to_have_value("ann\nbob")
+    await page.go_back()
+    await expect(page.locator("#answer")).to_have_count(0)
+    await expect(page.get_by_label("One user id")).to_have_value("ann\nbob")
     await button(page, "Save").click()
     await expect(page.get_by_text("The rules were saved")).to_be_visible()
     assert await page.evaluate("sessionStorage.length") == 0
+
+
+async def test_a_merged_value_survives_a_reload(visit: Visit, local: KV) -> None:
+    await local.put("a", 1)
+    page = (await visit("/record/edit?key=a", kv=local)).page
+    await page.get_by_label("Value").fill("222")
+    await local.put("a", 3)
+    await button(page, "Save").click()
+    await expect(button(page, "Overwrite")).to_be_visible()
+    await page.get_by_label("Value").fill("225")
+    await page.reload()
+    await expect(page.get_by_label("Value")).to_have_value("225")
+    await button(page, "Save").click()
+    await expect(page.get_by_text("The value was saved")).to_be_visible()
+    assert (await local.get("a")).value == 225
+
+
+async def test_the_rules_of_a_deleted_flag_can_be_copied(visit: Visit, local: KV) -> None:
+    await FeatureFlags(local).set("a")
+    tab = await visit("/flags/flag?name=a", kv=local)
+    page = tab.page
+    await page.get_by_label("Description").fill(HTML)
+    await FeatureFlags(local).delete("a")
+    await button(page, "Save").click()
+    await expect(page.locator("#typed")).to_contain_text(f"Description{HTML}")
+    await page.reload()
+    await expect(page.locator("#typed")).to_contain_text(f"Description{HTML}")
+
+
+async def test_a_page_from_the_cache_of_the_browser_gets_the_newest_text(local: KV) -> None:
+    await FeatureFlags(local).set("a")
+    async with chromium(caches_pages=True) as browser, console_of(local) as console:
+        page = await browser.new_page(base_url=console.origin)
+        # A page that has refreshed itself is not cached.
+        await page.route("**/health", lambda route: route.abort())
+        await page.route(
+            "**/flag?*",
+            lambda route: (
+                route.abort() if route.request.resource_type == "fetch" else route.continue_()
+            ),
+        )
+        await page.goto(console.url)
+        await page.goto("/flags/flag?name=a")
+        await page.get_by_label("Description").fill("first")
+        await page.evaluate("""() => addEventListener("pageshow", ({persisted}) =>
+            persisted && console.log(document.querySelector("input[name=description]").value))""")
+        await button(page, "Explain").click()
+        await expect(page.locator("#answer")).to_be_visible()
+        await page.get_by_label("Description").fill("second")
+        async with page.expect_console_message(lambda one: one.type == "log") as restored:
+            await page.evaluate("history.back()")
+        assert (await restored.value).text == "second"
 
 
 async def test_a_draft_does_not_look_saved_after_a_reload(visit: Visit, local: KV) -> None:
@@ -352,6 +548,39 @@ async def test_a_secret_appears_after_a_click(visit: Visit, local: KV, path: str
     await expect(tab.page.get_by_text("because the name of a field contains")).to_be_visible()
     await link(tab.page, "Show the contents").click()
     await expect(tab.page.get_by_text("hunter2").first).to_be_visible()
+
+
+async def test_a_secret_is_hidden_in_each_encoding_and_in_flags_and_jobs(
+    visit: Visit, local: KV
+) -> None:
+    secret = {"password": "hunter2"}
+    values = (
+        msgpack.packb(secret),
+        pickle.dumps(secret),
+        b"password: hunter2",
+        b"DB_PASSWORD = hunter2",
+    )
+    addresses = ["/flags/flag?name=a&user=ann"]
+    for number, value in enumerate(values):
+        await local.put(f"k{number}", value, type="bytes")
+        addresses += [f"/record?key=k{number}&view=text", f"/record/history?key=k{number}"]
+    await FeatureFlags(local).set("a", percentage=100, variants={"v": {"api_key": "hunter2"}})
+    queue = Queue(local, "mails")
+    job = await queue.put(1, key="invite/Ann-0123-hunter2")
+    await fail(queue, 1)
+    page = (await visit("/keys?by=none", kv=local)).page
+    assert "hunter2" not in await page.content()
+    for address in (
+        f"/record?key=queue:mails:dead:{job}",
+        f"/record/history?key=queue:mails:dead:{job}",
+        *reversed(addresses),
+    ):
+        await page.goto(address)
+        assert "hunter2" not in await page.content(), address
+        await expect(link(page, "Show the contents")).to_be_visible()
+    await link(page, "Show the contents").click()
+    await button(page, "Explain").click()
+    await expect(page.locator("#answer")).to_contain_text("hunter2")
 
 
 # The search by an index.

@@ -2,6 +2,7 @@
 
 import pickle
 
+import msgpack
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -81,11 +82,37 @@ def test_a_date_in_a_key_is_no_secret(time: str) -> None:
     assert text.label(f"sessions_per_day:{time}") == f"sessions_per_day:{time}"
 
 
-@pytest.mark.parametrize("before", ["api_key=", "f(x, token=", "{'password': ", r"\"secret\":"])
+@pytest.mark.parametrize(
+    "before",
+    [
+        "api_key=",
+        "f(x, token=",
+        "{'password': ",
+        r"\"secret\":",
+        "password: ",
+        "DB_PASSWORD = ",
+        "<token>",
+    ],
+)
 def test_a_list_and_a_page_hide_the_same_text(before: str) -> None:
     error = f"{before}hunter2"
     assert text.until_secret(error) == text.lines(error, reveal=False) == f"{before}•••"
     assert text.secret_in("", error.encode()).startswith("the name of a field contains")
+
+
+def test_a_field_is_found_in_binary_values() -> None:
+    for name, is_secret in (("password", True), ("passenger", False)):
+        value = {name: "x" * 128}
+        pickles = [pickle.dumps(value, protocol) for protocol in (0, 2, 5)]
+        for encoded in (msgpack.packb(value), str(value).encode("utf-16"), *pickles):
+            assert bool(text.secret_in(encoded)) == is_secret, encoded
+
+
+@pytest.mark.parametrize(
+    "value", ["TokenError: it has expired", "The session is over.", '{"key":"sessions-per-day"}']
+)
+def test_a_mere_word_is_no_secret(value: str) -> None:
+    assert (text.secret_in(value), text.until_secret(value)) == ("", value)
 
 
 def test_a_preview_is_one_short_line_without_secrets() -> None:

@@ -23,6 +23,11 @@ from playwright.async_api import Browser, ConsoleMessage, Page, async_playwright
 PROGRAMS = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
 """The first one has no user interface of its own, so it needs much less processor time."""
 
+_CACHE_OPTIONS = [
+    "--enable-bfcache",
+    "--enable-features=CacheControlNoStoreEnterBackForwardCache:level/restore-unless-cookie-change",
+]
+
 AXE_VERSION = "4.10.3"
 AXE_SHA512 = (
     "Xm7bpRXnDSX2YE2YFfBk2FnF0ep6tmG7xPh8iHee8MIcrgq762Nkce856dYtJYLkuIoYZvGfTs/PbZhideTcEg=="
@@ -72,12 +77,15 @@ def axe_source() -> str:
 
 
 @asynccontextmanager
-async def chromium() -> AsyncIterator[Browser]:
+async def chromium(*, caches_pages: bool = False) -> AsyncIterator[Browser]:
+    """`caches_pages` enables the back/forward cache, with which `Page.go_back` does not work."""
     found = filter(None, map(shutil.which, PROGRAMS))
     program = next(found, None) or missing(f"no Chromium here: apt-get install {PROGRAMS[0]}")
     async with async_playwright() as playwright:
         browser = await playwright.chromium.launch(
-            executable_path=program, args=["--no-sandbox"] if os.geteuid() == 0 else []
+            executable_path=program,
+            args=["--no-sandbox"] * (os.geteuid() == 0) + _CACHE_OPTIONS * caches_pages,
+            ignore_default_args=["--disable-back-forward-cache"] * caches_pages,
         )
         yield browser
         await browser.close()

@@ -9,6 +9,7 @@
     namespace_list.py  keeps the namespaces for the switch and their page
     formats.py         numbers, sizes and times for people
     text.py            keys and values as text, without secrets
+    session_keys.py    recognizes the keys of sessions
     records/           the logic of the pages "Keys" and "Record"
     pages/             one module for each page
     templates/         base.html, the macros in parts.html, and the templates of the pages
@@ -19,8 +20,10 @@ Rules of this package:
 - It uses only the public API, with the credentials of the user who has started it.
 - A GET request changes no data. The gate relies on this to enforce `--read-only`.
 - A form changes only what its page has shown. Otherwise it stops, and says what has changed.
+- After an action, the user is on the list from which they came, or has a link to it.
+- Typed text survives a reload, Back and each error. console.js keeps it.
 - A page refreshes itself, or shows the time at which it was read.
-- What a list hides, the page of the record or the job hides too, until a click.
+- What a list hides, the page of the record, job, flag or stream hides too, until a click.
 - Text from the store is never markup. Templates escape it, and do not use the filter `safe`.
 - Templates have no inline scripts or styles, because the content security policy forbids them.
 """

@@ -17,6 +17,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from kvorum import errors
 from kvorum._tools.advice import for_pages
 from kvorum._tools.console.context import (
+    CURRENT_LIST,
     CURRENT_NAMESPACE,
     CURRENT_NAMESPACE_ID,
     TEMPLATES,
@@ -34,11 +35,13 @@ from kvorum._tools.console.pages import (
     namespaces,
     queues,
     record,
+    streams,
 )
 
-PAGES: Final = (cluster, namespaces, keys, record, changes, flags, queues, locks)
+PAGES: Final = (cluster, namespaces, keys, record, changes, flags, queues, streams, locks)
 
 _NAMESPACE: Final = re.compile(rf"/ns/({namespaces.NAME.pattern})(?=/|\Z)")
+_LIST: Final = re.compile(rf"(?:{_NAMESPACE.pattern})?/(?:keys|changes)(?:\?[!-~]*)?")
 
 
 def create_app(console: Console, secret: Secrets, host: str = "127.0.0.1") -> ASGIApp:
@@ -68,6 +71,8 @@ def create_app(console: Console, secret: Secrets, host: str = "127.0.0.1") -> AS
         scope = {**scope, "root_path": root, "console": here}
         with ExitStack() as stack:
             stack.callback(CURRENT_NAMESPACE.reset, CURRENT_NAMESPACE.set(here.namespace))
+            if scope["path"].startswith(f"{root}/record"):
+                stack.callback(CURRENT_LIST.reset, CURRENT_LIST.set(_list_of(Request(scope))))
             try:
                 found = await console.namespaces.id_of(
                     console.kv, here.namespace, is_for_change=scope["method"] == "POST"
@@ -80,6 +85,13 @@ def create_app(console: Console, secret: Secrets, host: str = "127.0.0.1") -> AS
 
     # The gate is outside of Starlette, so that the page for a crash gets its headers too.
     return Gate(app, host=host, secret=secret, read_only=console.read_only, refuse=_refusal)
+
+
+def _list_of(request: Request) -> str:
+    """Return the address of the list from which the user has come, or "". It is in the console."""
+    came_from = request.headers.get("referer", "").removeprefix(f"http://{request.url.netloc}")
+    address = request.query_params.get("back", came_from)
+    return address if _LIST.fullmatch(address) else ""
 
 
 async def _health(request: Request) -> Response:

@@ -13,6 +13,9 @@ form would write to `default`.
 
 A namespace can be dropped and created again while a page is open, and its revisions then repeat.
 Every form that posts therefore includes namespace_field.html, and `form_of` checks this field.
+
+The pages of a record remember the list from which the user has opened it. `url` adds this list to
+each of their addresses as the parameter `back`, so no link, form or redirect can lose it.
 """
 
 from collections import deque
@@ -48,6 +51,7 @@ NAVIGATION: Final = (
     ("Changes", "/changes"),
     ("Flags", "/flags"),
     ("Queues", "/queues"),
+    ("Streams", "/streams"),
     ("Locks", "/locks"),
 )
 
@@ -59,6 +63,8 @@ CURRENT_NAMESPACE: Final = ContextVar("namespace", default=DEFAULT)
 """The namespace of the request that this task answers."""
 CURRENT_NAMESPACE_ID: Final = ContextVar("namespace_id", default=0)
 """The ID that this name had before the request has read anything. 0 for `default`."""
+CURRENT_LIST: Final = ContextVar("list", default="")
+"""The address of the list from which the user has opened the record of this request, or ""."""
 
 
 class Link(NamedTuple):
@@ -168,9 +174,11 @@ def url(path: str, /, **query: object) -> str:
 
 def url_in(namespace: str, path: str, /, **query: object) -> str:
     """Return the address of a page. Parameters that are None or empty are left out."""
+    if path.startswith("/record"):
+        query["back"] = CURRENT_LIST.get()
     path = path if namespace == DEFAULT else f"/ns/{namespace}{path}"
     given = {name: value for name, value in query.items() if value not in (None, "")}
-    return f"{path}?{urlencode(given, safe=':/', quote_via=quote)}" if given else path
+    return f"{path}?{urlencode(given, doseq=True, safe=':/', quote_via=quote)}" if given else path
 
 
 def section_of(request: Request) -> str:
@@ -214,6 +222,7 @@ TEMPLATES.globals.update(
     url=url,
     url_in=url_in,
     navigation=NAVIGATION,
+    current_list=CURRENT_LIST.get,
     namespace_id=CURRENT_NAMESPACE_ID.get,
     now=partial(datetime.now, UTC),
 )

@@ -27,6 +27,7 @@ from hashlib import blake2s
 from typing import Final
 
 from kvorum._tools.console import formats
+from kvorum._tools.console.session_keys import session_in
 from kvorum.codecs import Key, decode_key, encode_bound
 from kvorum.errors import InvalidArgument
 
@@ -53,24 +54,25 @@ UNSAFE: Final = re.compile(
 direction of text, and bytes that are not UTF-8."""
 
 _WORDS: Final = "session|token|secret|passw(?:or)?d|credential|api[-_]?key|invitation|invite(?!d)"
-_SECRET_KEY: Final = re.compile(
-    rf"(?P<word>(?i:{_WORDS}))"
-    # a `SessionStore` with any name
-    r"|^[^:]+:(?=[\w-]{16}:(?:(?:data|end|refreshed|tokens)$|life:))"
-    r"|^[^:]+:retired:(?=(?:[\w-]{16}|[0-9a-f]{64})$)"
-    r"|:(?=[\w-]{43}$)",  # Flask-Session with any prefix
-    re.ASCII,
-)
+_WORD: Final = re.compile(f"(?P<word>{_WORDS})", re.ASCII | re.IGNORECASE)
 _DJANGO_SESSION: Final = re.compile(r"django\.contrib\.sessions\.cache(?:d_db)?(\w{8,})", re.ASCII)
 _RANDOM: Final = re.compile(r"[\w+=-]{12,}", re.ASCII)
 """As short as a code that people pass on, such as `token_urlsafe(9)`."""
 _DATE: Final = re.compile(r"\d{4}-\d\d-\d\d(?:T[\d-]*Z?)?|20\d{6}T\d+Z?")
+_AFTER_NAME: Final = (
+    r"""\\?["']\s*[:;]\s*"""  # JSON, a dict, or serialized PHP
+    r"|(?<!Error)(?<!Exception)[ \t]*[:=][ \t]*"  # YAML, settings, headers, addresses and calls
+    r"|>"  # XML
+    r"|\np\d+\n"  # the oldest format of pickle
+)
 _SECRET_VALUE: Final = re.compile(
-    # a field of JSON or of a dict, or a parameter of an address or a call
-    rf"""(?P<word>(?i:{_WORDS}))[\w-]{{0,64}}(?:\\?["']\s*:\s*|=)"""
+    rf"(?P<word>(?i:{_WORDS}))[\w-]{{0,64}}(?:{_AFTER_NAME})"
     r"|kvorum_[0-9a-f]{12}_"  # the ID of a token of kvorum
 )
-"""What precedes a secret in a value."""
+"""What precedes a secret in text."""
+_BEFORE_KEY: Final = re.compile(r'(?:^|"key":\s*)"(?=([^"]*))')
+"""What precedes a key in a value. That of a job is a field, or the whole value of a record."""
+_BINARY: Final = re.compile("[\0\udc80-\udcff]")
 _SEARCHED_BYTES: Final = 256 * 1024
 """No page shows more of one value."""
 _SHOWN_OF_SECRET: Final = 4
@@ -133,18 +135,30 @@ def parse_name(text: str) -> str:
     return decode_key(parse(text))
 
 
+def secret_of(name: Key, *values: bytes | str) -> str:
+    """Say why a record, job, flag or stream seems to have a secret, or return ""."""
+    return secret_name(name) or secret_in(*values)
+
+
 def secret_name(key: Key) -> str:
-    """Say why a key or a queue seems to have a secret value, or return ""."""
-    if (found := _SECRET_KEY.search(_as_text(key))) is None:
-        return ""
-    return f'the name contains "{found["word"]}"' if found["word"] else "it seems to be a session"
+    """Say why a name seems to have a secret value, or return ""."""
+    if found := _WORD.search(text := _as_text(key)):
+        return f'the name contains "{found["word"]}"'
+    return "it seems to be a session" if session_in(text) else ""
 
 
 def secret_in(*values: bytes | str) -> str:
     """Say why one of the values seems to contain a secret, or return ""."""
     for value in values:
         start = value[:_SEARCHED_BYTES]
-        if found := _SECRET_VALUE.search(start if isinstance(start, str) else decode_key(start)):
+        text = start if isinstance(start, str) else decode_key(start)
+        found = _first_secret(text)
+        if found is None and _BINARY.search(text):
+            # Each binary format has its own bytes around a name. UTF-16 has NUL inside of it.
+            found = _WORD.search(text.replace("\0", ""))
+        if found is not None and found.re is _BEFORE_KEY:
+            return "it contains a secret key"
+        if found is not None:
             word = found["word"]
             return f'the name of a field contains "{word}"' if word else "it has a token of kvorum"
     return ""
@@ -164,14 +178,14 @@ def preview(
     if not value:
         return "(empty)"
     text = decode_key(value[: 4 * characters + 4])[: characters + 1]
-    if re.search("[\0\udc80-\udcff]", text):
+    if _BINARY.search(text):
         return f"({binary_kind(value)}, {formats.size(len(value))})"
     return (one_line if reveal else until_secret)(text, characters=characters)
 
 
 def until_secret(text: str, *, characters: int = PREVIEW_CHARACTERS) -> str:
     """Like `one_line`, for a list: the result ends before the first secret."""
-    secret = _SECRET_VALUE.search(text, 0, characters)
+    secret = _first_secret(text[:characters])
     if secret is None:
         return one_line(text, characters=characters)
     return f"{one_line(text[: secret.end()], characters=characters)}•••"
@@ -179,7 +193,7 @@ def until_secret(text: str, *, characters: int = PREVIEW_CHARACTERS) -> str:
 
 def lines(text: str, *, reveal: bool) -> str:
     """Return an error or a traceback with its line breaks, by default up to the first secret."""
-    if not reveal and (secret := _SECRET_VALUE.search(text)):
+    if not reveal and (secret := _first_secret(text)):
         text = f"{text[: secret.end()]}•••"
     return _visible(text.replace("\r\n", "\n"))
 
@@ -241,6 +255,13 @@ def _as_text(key: Key) -> str:
     return decode_key(encode_bound(key))
 
 
+def _first_secret(text: str) -> re.Match[str] | None:
+    """Return what precedes the first secret in a value."""
+    named = _SECRET_VALUE.search(text)
+    key = next((one for one in _BEFORE_KEY.finditer(text) if _secret_spans(one[1])), None)
+    return min(filter(None, (named, key)), key=re.Match.end, default=None)
+
+
 def _split_secrets(key: Key, skip: int) -> list[str]:
     """Split a key after `skip` bytes. The parts at odd positions are secret."""
     data = encode_bound(key)
@@ -258,7 +279,9 @@ def _split_secrets(key: Key, skip: int) -> list[str]:
 def _secret_spans(text: str) -> list[tuple[int, int]]:
     if django := _DJANGO_SESSION.search(text):
         return [django.span(1)]
-    marker = _SECRET_KEY.search(text)
+    marker = min(
+        filter(None, (_WORD.search(text), session_in(text))), key=re.Match.end, default=None
+    )
     if marker is None:
         return []
     # Long names consist of small letters and dates. Random text has other digits, or capitals.

@@ -1,16 +1,19 @@
 """The addresses of the pages "Keys" and "Record", and the parameters that pages share."""
 
 import re
+from contextlib import suppress
 from typing import Final
 
 from starlette.datastructures import QueryParams
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 
+from kvorum import limits
 from kvorum._tools.console import text
 from kvorum._tools.console.context import console_of, url
 from kvorum._tools.json_lines.fields import read_ttl
 from kvorum.codecs import Key, encode_key
+from kvorum.errors import InvalidArgument
 from kvorum.toolkit import partition_of
 
 SEPARATORS: Final = b":/"
@@ -51,10 +54,18 @@ def bytes_in(fields: QueryParams, name: str) -> bytes:
     return text.parse(fields.get(name, "").strip())
 
 
-def ttl_in(fields: QueryParams) -> float | None:
-    """Return the parameter `ttl` in seconds. None if it is absent, empty or "none"."""
+def ttl_in(fields: QueryParams, *, is_required: bool = False) -> float | None:
+    """Return the parameter `ttl` in seconds. None if it is "none", or optional and empty."""
     given = fields.get("ttl", "").strip()
-    return None if given.lower() == "none" else read_ttl({"TTL": given}, "TTL")
+    if given.lower() == "none" or not (given or is_required):
+        return None
+    with suppress(InvalidArgument):
+        if (ttl := read_ttl({"ttl": given})) and 1 <= ttl * 1000 <= limits.MAX_TTL_MS:
+            return ttl
+    raise InvalidArgument(
+        f'"{given}" is not a TTL: write a duration of up to 100 years, such as 90s, 5m or 7d, or'
+        " none"
+    )
 
 
 def number_in(fields: QueryParams, name: str) -> int:

@@ -42,8 +42,8 @@ from kvorum.limits import MIB
 
 BATCH_CHANGES: Final = 500
 """A request reads no further revision after this many changes. This limits the load of the node."""
-MAX_LAG_BATCHES: Final = 10
-"""A browser that lags by more batches skips to the newest revision."""
+MAX_BACKLOG: Final = 5_000
+"""A browser that has read this many changes without catching up skips to the newest revision."""
 MAX_ROWS: Final = 1_000
 """changes.js keeps this many rows. One revision can have more changes."""
 MAX_VALUE_BYTES: Final = 8 * MIB
@@ -80,6 +80,8 @@ class Batch:
     since: int
     newest: int
     revision: int
+    backlog: int
+    """The number of changes that the browser has read since it was last up to date."""
     is_compacted: bool = False
     rows: deque[Row] = field(default_factory=lambda: deque(maxlen=MAX_ROWS))
     count: int = 0
@@ -100,7 +102,7 @@ class Batch:
             return f"The store has gone back from revision {since} to {newest}, as after a restore."
         if self.is_compacted:
             return f"The history no longer has all changes after revision {revision}."
-        if self.is_full and newest - revision > MAX_LAG_BATCHES * (revision - since):
+        if self.is_full and revision < newest and self.backlog >= MAX_BACKLOG:
             return (
                 f"There were too many, so the list skips from revision {revision} to {newest}."
                 " Watch a longer prefix, or use kvorum watch."
@@ -159,8 +161,9 @@ async def following(request: Request) -> Response:
     ids = {number_in(request.query_params, "namespace_id"), CURRENT_NAMESPACE_ID.get()} - {0}
     if len(since) != len(partitions) or len(ids) > 1:
         since, missed = newest, [NAMESPACE_REPLACED]
+    backlog = number_in(request.query_params, "backlog")
     batches = [
-        Batch(kv, number, len(partitions), since[number], newest[number], revision=since[number])
+        Batch(kv, number, len(partitions), since[number], newest[number], since[number], backlog)
         for number, kv in enumerate(partitions)
     ]
     with suppress(TimeoutError):

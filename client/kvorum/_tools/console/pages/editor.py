@@ -32,12 +32,7 @@ from kvorum._tools.console.pages.addresses import (
     trail,
     ttl_in,
 )
-from kvorum._tools.console.pages.guards import (
-    home_if_foreign,
-    require_home,
-    require_ordinary,
-    require_restorable,
-)
+from kvorum._tools.console.pages.guards import home_if_foreign, require_home, require_ordinary
 from kvorum._tools.console.records import values, versions
 from kvorum._tools.console.records.differences import compare
 from kvorum._tools.console.records.values import Format
@@ -116,7 +111,6 @@ async def save(request: Request) -> Response:
                 if like is None:
                     await versions.put(kv, key, value, ttl=ttl, exists=False)
                 elif current is None:
-                    require_restorable(like)
                     lost = await recreate(request, like, value, form)
                 else:
                     await versions.replace(kv, like, value, revision=revision)

@@ -156,9 +156,12 @@ async def _flag_page(request: Request, edits: flag_form.Edits, error: str = "") 
     if flag is None:
         raise UnknownFlag(f"there is no feature flag {name!r}", flag=name)
     stored, conflicts = flag_form.fields_of(flag), edits.conflicts(flag)
+    # The name says something about the values of variants only. Other flags are just on or off.
+    secret = text.secret_of(name if flag.variants else "", flag.encode())
     return _render(
         request,
         "flag.html",
+        why_hidden="" if "reveal" in request.query_params or edits.values else secret,
         status=409 if conflicts else 400 if error else 200,
         flag=flag,
         is_editable=flag_form.fits(flag),
@@ -196,7 +199,8 @@ def _render(request: Request, template: str, **values: Any) -> Response:
 def _link(request: Request, path: str, name: str = "", namespace: str = "") -> str:
     """Return the address of a page about flags, by default in the namespace of the request.
 
-    Each address keeps the search, so that the user returns to the same list.
+    Each address keeps the search, so that the user returns to the same list. Those of one flag also
+    keep its secrets visible.
     """
     prefix, address = _prefix(request), partial(url_in, namespace) if namespace else url
     return address(
@@ -204,6 +208,7 @@ def _link(request: Request, path: str, name: str = "", namespace: str = "") -> s
         prefix="" if prefix == DEFAULT_PREFIX else prefix,
         name=text.show(name),
         search=request.query_params.get("search", "").strip(),
+        reveal=1 if name and "reveal" in request.query_params else None,
     )
 
 

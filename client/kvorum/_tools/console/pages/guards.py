@@ -5,7 +5,7 @@ from starlette.requests import Request
 from kvorum import Entry
 from kvorum._tools.console import text
 from kvorum._tools.console.context import Form, console_of
-from kvorum._tools.console.records.pattern_keys import Pattern, is_login, pattern_of, protector_of
+from kvorum._tools.console.records.pattern_keys import SESSION, Pattern, pattern_of, protector_of
 from kvorum.errors import InvalidArgument
 from kvorum.toolkit import partition_of
 
@@ -15,19 +15,19 @@ def require_ordinary(key: bytes, like: Entry[bytes] | None, ttl: float | None = 
 
     `like` is its record, if it has or had one. `ttl` is the TTL that the write would set.
     """
-    _refuse(pattern_of(key, expires=bool(ttl or (like and like.expires_at))))
+    expires = True if ttl else None if like is None else like.expires_at is not None
+    _refuse(pattern_of(key, expires=expires))
 
 
 def require_deletable(entry: Entry[bytes]) -> None:
     _refuse(protector_of(entry))
 
 
-def require_restorable(old: Entry[bytes]) -> None:
-    if is_login(old.key):
-        raise InvalidArgument("a session cannot be restored, because that could undo a logout")
-
-
 def _refuse(pattern: Pattern | None) -> None:
+    if pattern is SESSION:
+        raise InvalidArgument(
+            "this key seems to belong to a session, and a write would damage it or undo a logout"
+        )
     if pattern:
         raise InvalidArgument(
             f"this key is a part of the {pattern.kind} {text.label(pattern.name)}, and a change of"

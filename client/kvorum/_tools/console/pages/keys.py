@@ -29,6 +29,7 @@ from kvorum._tools.json_lines import records
 from kvorum._tools.json_lines.export import Export
 from kvorum.codecs import encode_key
 from kvorum.errors import InvalidArgument, PermissionDenied, ResultTooLarge
+from kvorum.patterns.collection import StoredIndex
 
 SPLITS: Final = {"": SEPARATORS, ":": b":", "/": b"/", "none": b""}
 """The separators for each value of the parameter `by`."""
@@ -49,7 +50,7 @@ class _Pages(NamedTuple):
 
 
 async def show(request: Request) -> Response:
-    query = request.query_params
+    query, kv = request.query_params, console_of(request).kv
     if "index" in query:
         return await _find(request)
     by = query.get("by", "") if query.get("by") in SPLITS else ""
@@ -57,7 +58,7 @@ async def show(request: Request) -> Response:
     folder = folder_of(prefix, SPLITS[by])
     # `from` does not repeat the folder, because two long keys would not fit into an address.
     start = folder + text.parse(query["from"]) if "from" in query else b""
-    partitions = await console_of(request).kv.partitions()
+    partitions = await kv.partitions()
     try:
         if part:
             found = await listing.search(partitions, prefix, part, start)
@@ -96,7 +97,7 @@ async def show(request: Request) -> Response:
         interval=len(partitions) // 2 + sum(count.keys for count in counts.values()) // 1_000,
         is_first_page=not start,
         may_be_deleted=prefix != folder and not start and not has_key,
-        indexes={} if is_refresh else await indexes.indexes_of(console_of(request).kv, prefix),
+        inputs={} if is_refresh else await _inputs(kv, await _indexes(kv, prefix)),
         pages=_pages(request, following, prefix=text.address(prefix), by=by, part=text.show(part)),
     )
 
@@ -105,13 +106,14 @@ async def _find(request: Request) -> Response:
     """The records of a collection that have a value in an index."""
     query, kv = request.query_params, console_of(request).kv
     prefix, name = bytes_in(query, "prefix"), text.parse_name(query["index"])
-    known = await indexes.indexes_of(kv, prefix)
+    known = await _indexes(kv, prefix)
+    inputs = await _inputs(kv, known)
     page = partial(
-        render, request, "keys_found.html", prefix=prefix, trail=trail(prefix), indexes=known
+        render, request, "keys_found.html", prefix=prefix, trail=trail(prefix), inputs=inputs
     )
     if (index := known.get(name)) is None:
         return page(status=404, problem="the collection has no such index, or you may not read it")
-    typed, match = query.get("value", ""), query.get("match", "")
+    typed, match = query.getlist("value"), query.get("match", "")
     try:
         found = await indexes.search(
             kv, index, typed, is_beginning=match == "beginning", cursor=query.get("from", "")
@@ -136,7 +138,16 @@ async def _find(request: Request) -> Response:
     )
 
 
-def _pages(request: Request, following: str | None, **search: str) -> _Pages:
+async def _indexes(kv: KV, prefix: bytes) -> dict[str, StoredIndex]:
+    """Return the indexes of the collection that a prefix names, with or without its colon."""
+    return await indexes.indexes_of(kv, prefix and prefix[: limits.MAX_KEY_BYTES - 1] + b":")
+
+
+async def _inputs(kv: KV, known: dict[str, StoredIndex]) -> dict[str, list[str]]:
+    return {name: await indexes.inputs_of(kv, index) for name, index in known.items()}
+
+
+def _pages(request: Request, following: str | None, **search: object) -> _Pages:
     """Return the other pages of a search. `following` is the parameter `from` of the next one.
 
     The tree and the searches read only forwards, so the console remembers the way back.

@@ -97,9 +97,8 @@ async def show_job(request: Request) -> Response:
     interval = _interval([], [] if job is None else [job])
     secret = ""
     if job is not None:
-        secret = text.secret_name(f"{name} {job.key or ''}") or text.secret_in(
-            job.data, *job.errors, job.traceback or ""
-        )
+        secret = text.secret_of(name, job.data, *job.errors, job.traceback or "")
+        secret = secret or text.secret_name(job.key or "")
     return render(
         request,
         "queue_job.html",

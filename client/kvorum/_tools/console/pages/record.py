@@ -2,8 +2,8 @@
 
 import asyncio
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, Final
-from urllib.parse import urlsplit
 
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
@@ -11,8 +11,18 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from kvorum import Entry
+from kvorum._tools.advice import for_pages
 from kvorum._tools.console import formats, text
-from kvorum._tools.console.context import Link, console_of, form_of, redirect, render, url
+from kvorum._tools.console.context import (
+    CURRENT_LIST,
+    Form,
+    Link,
+    console_of,
+    form_of,
+    redirect,
+    render,
+    url,
+)
 from kvorum._tools.console.pages import editor
 from kvorum._tools.console.pages.addresses import (
     attachment,
@@ -29,10 +39,9 @@ from kvorum._tools.console.pages.guards import (
     require_deletable,
     require_home,
     require_ordinary,
-    require_restorable,
 )
 from kvorum._tools.console.records import indexes, values, versions
-from kvorum._tools.console.records.pattern_keys import is_login, pattern_of
+from kvorum._tools.console.records.pattern_keys import pattern_of
 from kvorum.errors import Conflict, InvalidArgument
 from kvorum.patterns.collection import StoredIndex
 
@@ -41,36 +50,65 @@ _OVERLAP_BYTES: Final = 1024
 
 
 async def show(request: Request) -> Response:
-    query = request.query_params
-    key, kv = key_in(query), console_of(request).kv
+    return await _value_page(request, key_in(request.query_params))
+
+
+async def history(request: Request) -> Response:
+    return await _history_page(request, key_in(request.query_params))
+
+
+async def _value_page(request: Request, key: bytes, status: int = 200, **more: Any) -> Response:
+    query, kv = request.query_params, console_of(request).kv
     entry = await kv.get(key, type="bytes")
     if entry is None:
-        frame = await _frame(request, key, expires=False)
-        return render(request, "record_absent.html", status=404, **frame)
+        frame = await _frame(request, key, expires=None)
+        return render(request, "record_absent.html", status=404, **frame, **more)
     offset = number_in(query, "offset")
     display = await asyncio.to_thread(values.display, entry.value, query.get("view"), offset)
     known = await indexes.indexes_of(kv, key) if entry.index_entries else {}
     indexed = [(known.get(one.index) or StoredIndex(one.index), one) for one in entry.index_entries]
     shown = entry.value[max(display.offset - _OVERLAP_BYTES, 0) :]
-    secret = await asyncio.to_thread(text.secret_in, entry.value, shown, entry.metadata)
+    secret = await asyncio.to_thread(text.secret_of, key, entry.value, shown, entry.metadata)
     secret = secret or next(filter(None, (indexes.hidden(index) for index, _ in indexed)), "")
     return render(
         request,
         "record.html",
+        status=status,
         entry=entry,
         ttl=entry.expires_at and await kv.ttl(key),
         display=display,
         indexed=[(one, indexes.show(index, str(one.value))) for index, one in indexed],
-        back=query.get("back") or _query_of_list(request),
         metadata=values.display(entry.metadata) if entry.metadata else None,
         is_editable=len(entry.value) <= values.MAX_EDITED_BYTES,
         expiry=_expiry(entry),
         **await _frame(request, key, expires=entry.expires_at is not None, secret=secret),
+        **more,
+    )
+
+
+async def _history_page(request: Request, key: bytes, status: int = 200, **more: Any) -> Response:
+    kv, at = console_of(request).kv, number_in(request.query_params, "at") or None
+    # This revision is read first, so that a restore cannot replace a value that was not shown.
+    current, store_time = await versions.read_head(kv, key)
+    found = await versions.read_versions(kv, key, at)
+    last = found[0] if found and at is None else await versions.read_version(kv, key)
+    expires_at = last.expires_at if last else None
+    secret = next((version.secret for version in found if version.secret), "")
+    return render(
+        request,
+        "record_history.html",
+        status=status,
+        current=current,
+        left=None if current or not expires_at else (expires_at - store_time).total_seconds(),
+        versions=found,
+        at=at,
+        **await _frame(request, key, expires=bool(expires_at) if last else None, secret=secret),
+        **more,
     )
 
 
 async def _frame(
-    request: Request, key: bytes, *, expires: bool, secret: str = ""
+    request: Request, key: bytes, *, expires: bool | None, secret: str = ""
 ) -> dict[str, Any]:
     """What record_frame.html needs. A secret is shown only if the user asks for it."""
     reveal = "1" if "reveal" in request.query_params else ""
@@ -84,10 +122,9 @@ async def _frame(
     }
 
 
-def _query_of_list(request: Request) -> str:
-    """Return the search and the page of the list of keys from which the user has come, or ""."""
-    came_from = urlsplit(request.headers.get("referer", ""))
-    return came_from.query if came_from.path == url("/keys") else ""
+def _refusal(form: Form, error: InvalidArgument) -> dict[str, Any]:
+    """What a page needs to show an error of its form, together with the typed TTL."""
+    return {"problem": for_pages(error), "refused": form}
 
 
 def _expiry(entry: Entry[bytes]) -> str:
@@ -114,7 +151,7 @@ async def delete(request: Request) -> Response:
     except Conflict:
         message = "The record was not deleted, because it has changed in the meantime."
         return redirect(request, record_url(key), message, "warn")
-    back = f"{url('/keys')}?{form['back']}" if form.get("back") else keys_url(folder_of(key))
+    back = CURRENT_LIST.get() or keys_url(folder_of(key))
     link = Link("Open its history", url("/record/history", key=text.address(key)))
     return redirect(request, back, f"Deleted {text.label(key)}.", link=link)
 
@@ -122,11 +159,13 @@ async def delete(request: Request) -> Response:
 async def change_ttl(request: Request) -> Response:
     """Set the TTL, or remove it if the form has none. The revision stays the same."""
     form, kv = await form_of(request), console_of(request).kv
-    key, ttl = key_in(form), ttl_in(form)
-    if "ttl" in form and not form["ttl"].strip():
-        raise InvalidArgument("the TTL is empty: write a duration such as 90s, 5m or 7d, or none")
+    key = key_in(form)
     entry = await kv.get(key, type="bytes")
-    require_ordinary(key, entry, ttl)
+    try:
+        ttl = ttl_in(form, is_required="ttl" in form)
+        require_ordinary(key, entry, ttl)
+    except InvalidArgument as error:
+        return await _value_page(request, key, 400, **_refusal(form, error))
     # The store cannot check an expiry time, and the revision does not tell that it has changed.
     if entry is not None and _expiry(entry) == form["expiry"]:
         atomic = kv.atomic().check(key, revision=number_in(form, "revision"))
@@ -138,45 +177,31 @@ async def change_ttl(request: Request) -> Response:
     return redirect(request, record_url(key), message, "warn")
 
 
-async def history(request: Request) -> Response:
-    key, kv = key_in(request.query_params), console_of(request).kv
-    at = number_in(request.query_params, "at") or None
-    # This revision is read first, so that a restore cannot replace a value that was not shown.
-    current, store_time = await versions.read_head(kv, key)
-    found = await versions.read_versions(kv, key, at)
-    expires = any(version.expires_at for version in found)
-    secret = next((version.secret for version in found if version.secret), "")
-    return render(
-        request,
-        "record_history.html",
-        current=current,
-        store_time=store_time,
-        is_login=is_login(key),
-        versions=found,
-        at=at,
-        **await _frame(request, key, expires=expires, secret=secret),
-    )
-
-
 async def restore(request: Request) -> Response:
+    """Write an earlier value. The record keeps the expiry time that it has, or has had last."""
     form, kv = await form_of(request), console_of(request).kv
     key = key_in(form)
-    back = url("/record/history", key=text.address(key))
     old = await versions.read_version(kv, key, number_in(form, "at") or None)
-    if old is not None and old.revision == number_in(form, "restored"):
-        require_ordinary(key, old, ttl_in(form))
-        require_restorable(old)
+    last = await versions.read_version(kv, key)
+    if old and last and old.revision == number_in(form, "restored"):
         lost = ""
-        with suppress(Conflict):
+        try:
+            require_ordinary(key, last, ttl_in(form))
             if revision := number_in(form, "revision"):
                 await versions.replace(kv, old, old.value, revision=revision)
             else:
                 await require_home(request, key, form)
-                lost = await editor.recreate(request, old, old.value, form)
+                like = replace(old, expires_at=last.expires_at)
+                lost = await editor.recreate(request, like, old.value, form)
+        except InvalidArgument as error:
+            return await _history_page(request, key, 400, **_refusal(form, error))
+        except Conflict:
+            pass
+        else:
             message = f"Restored revision {old.revision}.{lost}"
             return redirect(request, record_url(key), message, "warn" if lost else "good")
     message = "Nothing was restored, because the record or its history has changed in the meantime."
-    return redirect(request, back, message, "warn")
+    return redirect(request, url("/record/history", key=text.address(key)), message, "warn")
 
 
 routes = [

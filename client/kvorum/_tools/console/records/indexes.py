@@ -5,7 +5,7 @@ no type, the search returns the records of both.
 """
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
@@ -50,10 +50,24 @@ async def indexes_of(kv: KV, key: bytes) -> dict[str, StoredIndex]:
     return {}
 
 
+async def inputs_of(kv: KV, index: StoredIndex) -> list[str]:
+    """Return the label of each input of a search: one for each part of the indexed values."""
+    count = len(index.fields or index.types)
+    if not count:  # Only its entries tell whether a function without a type returns tuples.
+        with suppress(PermissionDenied):
+            for entry in await kv.partition(index.name).list(
+                index=index.name, limit=1, keys_only=True
+            ):
+                count = len(index.parts_of(entry.index_value or ""))
+    if count <= 1:
+        return ["Indexed value"]
+    return [*map(text.show, index.fields)] or [f"Part {number + 1}" for number in range(count)]
+
+
 async def search(
-    kv: KV, index: StoredIndex, typed: str, *, is_beginning: bool, cursor: str
+    kv: KV, index: StoredIndex, typed: Sequence[str], *, is_beginning: bool, cursor: str
 ) -> Matches:
-    """Read one page of keys. Commas separate the values of several fields."""
+    """Read one page of keys. `typed` has the text of each input, and the last ones can be empty."""
     if not index.is_complete:
         raise InvalidArgument("this index does not have all records yet: call reindex first")
     ranges, kv = _ranges(index, typed, is_beginning), kv.partition(index.name)
@@ -79,9 +93,11 @@ async def search(
 
 
 def show(index: StoredIndex, stored: str) -> str:
-    """Return the value of an index entry as a user would type it."""
+    """Return the parts of the value of an index entry, each as a user would type it."""
     parts = list(map(_show_part, index.parts_of(stored)))
-    return ", ".join(part.replace(",", r"\x2c") for part in parts) if parts[1:] else parts[0]
+    return (
+        ", ".join(f'"{part}"' if "," in part else part for part in parts) if parts[1:] else parts[0]
+    )
 
 
 def hidden(index: StoredIndex) -> str:
@@ -97,11 +113,17 @@ def expectation(index: StoredIndex) -> str:
     )
 
 
-def _ranges(index: StoredIndex, typed: str, is_beginning: bool) -> list[tuple[bytes, bytes]]:
+def _ranges(
+    index: StoredIndex, typed: Sequence[str], is_beginning: bool
+) -> list[tuple[bytes, bytes]]:
+    parts = [text.parse_name(part.strip()) for part in typed] or [""]
+    while parts[1:] and not parts[-1]:
+        parts.pop()
     ranges = set()
     # A function without a type can return one value, or a tuple.
     for types in [index.types] if index.types else [(None,), (None,) * _MAX_UNTYPED_PARTS]:
-        parts = [text.parse_name(part.strip()) for part in typed.split(",", len(types) - 1)]
+        if len(parts) > len(types):
+            continue
         for reading in product(*map(_readings, parts, types, strict=False)):
             with suppress(InvalidArgument):
                 is_tuple = len(types) > 1
@@ -122,7 +144,7 @@ def _readings(typed: str, kind: str | None) -> Iterator[Any]:
             yield float(typed)
     elif re.fullmatch("0|-?[1-9][0-9]{0,18}", typed):
         yield int(typed)
-    elif typed in ("true", "false"):
+    elif typed in ("true", "false") and kind in (None, "boolean"):
         yield typed == "true"
     else:
         with suppress(ValueError):

@@ -2,28 +2,25 @@
 
 A job whose record was edited still runs with its old value, because its place has a copy. A session
 whose records were restored is valid again. The console therefore does not change such keys.
-patterns/permissions.py describes them, together with the prefixes of all patterns.
+patterns/permissions.py describes them, and session_keys.py adds the sessions of web frameworks.
 """
 
 import re
 from dataclasses import dataclass
 from typing import Any, Final
+from urllib.parse import unquote
 
-from kvorum import Entry, keys
+from kvorum import Entry
+from kvorum._tools.console.session_keys import session_in
 from kvorum.codecs import Key, decode_key, encode_bound
 from kvorum.patterns.permissions import PARTS
 
-_NOUNS: Final = {"chunked": "chunked value", "sessions": "session store"}
+_NOUNS: Final = {"chunked": "chunked value"}
 _RULES: Final = [
     (kind, parts, re.compile(f"{prefix.format('(?P<name>[^:]+)')}(?:{parts.rest})", re.DOTALL))
     for kind, prefix, parts in PARTS
+    if kind != "sessions"
 ]
-_LOGIN: Final = re.compile(
-    r":django\.contrib\.sessions\."
-    r"|session.*:[\w-]{43}$"  # Flask-Session, also with its own SESSION_KEY_PREFIX
-    r"|^expiring:[^:]*session[^:]*:[\w-]{32,}$",  # express-session, also with UUIDs from `genid`
-    re.ASCII,
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,19 +32,22 @@ class Pattern:
     """The ID of a job of a queue."""
 
 
-def pattern_of(key: Key, *, expires: bool) -> Pattern | None:
-    """Return the pattern to which a record belongs. `expires` says whether it has a TTL."""
+SESSION: Final = Pattern("session", "", may_be_deleted=True)
+"""Deleting one of its records can only end it."""
+
+
+def pattern_of(key: Key, *, expires: bool | None) -> Pattern | None:
+    """Return the pattern to which a record belongs.
+
+    `expires` says whether it has or last had a TTL, and is None if no record is known. Each record
+    of a session has a TTL, but a new one without it would make an ended session valid too.
+    """
     text = decode_key(encode_bound(key))
     for kind, parts, rule in _RULES:
         if (found := rule.fullmatch(text)) and (expires or not parts.expire):
-            name, job = keys.unescape(found["name"]), found.groupdict().get("job", "")
+            name, job = unquote(found["name"]), found.groupdict().get("job", "")
             return Pattern(_NOUNS.get(kind, kind), name, parts.may_be_deleted, job)
-    return None
-
-
-def is_login(key: Key) -> bool:
-    """Whether it is the session of a web framework, whose earlier value would undo a logout."""
-    return _LOGIN.search(decode_key(encode_bound(key))) is not None
+    return SESSION if expires is not False and session_in(text) else None
 
 
 def protector_of(entry: Entry[Any]) -> Pattern | None:

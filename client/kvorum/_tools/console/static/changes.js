@@ -18,6 +18,8 @@ history.replaceState(start, "");
 // For several partitions, it is a list with commas.
 let { revision, namespace } = start;
 let count = 0;
+// The changes that were read since the table was last up to date.
+let backlog = 0;
 let isPaused = false;
 
 function showState(state, tone, detail) {
@@ -46,6 +48,7 @@ async function follow() {
   if (isPaused) return;
   address.searchParams.set("since", revision);
   address.searchParams.set("namespace_id", namespace);
+  address.searchParams.set("backlog", backlog);
   const { page } = await load(address);
   if (isPaused) return; // the same changes are loaded again after the pause
   const fresh = page?.getElementById("following");
@@ -57,6 +60,7 @@ async function follow() {
   revision = fresh.dataset.revision;
   if (fresh.dataset.namespace !== "0") namespace = fresh.dataset.namespace;
   count += Number(fresh.dataset.count);
+  backlog = fresh.dataset.behind === "0" ? 0 : backlog + Number(fresh.dataset.count);
   rows.prepend(...fresh.children);
   for (const row of [...rows.children].slice(MAX_ROWS)) row.remove();
   byId("list").hidden = !rows.children.length;

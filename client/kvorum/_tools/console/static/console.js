@@ -4,15 +4,19 @@
 //                   address to load, by default that of the page. Give rows an id too.
 //   data-interval   inside such an element: the seconds between refreshes, if they are expensive.
 //   data-confirm    on a form: the question to ask before it is sent.
-//   data-draft      on a form with autocomplete="off": what was typed survives Back and errors. A
-//                   value names the draft, if the form is the same at several addresses.
+//   data-draft      on a form with autocomplete="off": what was typed survives Back, a reload and
+//                   errors. If the form is gone, the page of the error shows the text.
 //   data-repeated   on an empty row of such a form: it is copied if a draft has more rows.
 //   data-submit     on a menu: a choice sends its form.
+//   data-inputs     on a menu: a choice fills the element with this id from a <template> of its
+//                   form. There is one for each option.
 //   data-retry      on any element: the page is loaded again when the server can deliver it.
 //   data-back       on a button: it leads to the previous page.
 
 const INTERVAL_MS = 2000;
 const TIMEOUT_MS = 15000;
+const DOUBLE_TAP_MS = 500;
+const DOUBLE_TAP_PIXELS = 40;
 
 /** Load a page. Status 0 means that the console does not answer. A download has no page. */
 export async function load(address) {
@@ -152,9 +156,18 @@ function confirmFirst(event) {
   dialog.showModal();
 }
 
-// The second click of a double click can hit a dialog, or another row of the next page.
+/** The system counts the clicks of a mouse. The count of taps would begin again with each page. */
+function isSecondClick({ pointerType, detail, clientX: x, clientY: y }) {
+  if (pointerType !== "touch" && pointerType !== "pen") return detail > 1;
+  const [last, at] = [JSON.parse(sessionStorage.getItem("tap")), Date.now()];
+  sessionStorage.setItem("tap", JSON.stringify({ at, x, y }));
+  if (!last || Math.abs(at - last.at) > DOUBLE_TAP_MS) return false;
+  return Math.hypot(x - last.x, y - last.y) < DOUBLE_TAP_PIXELS;
+}
+
+// A second click can hit a dialog, or another row of the next page, which the user has not seen.
 function ignoreSecondClick(event) {
-  if (event.detail < 2 || !event.target.closest("button, a:not([rel])")) return;
+  if (!isSecondClick(event) || !event.target.closest("button, a:not([rel])")) return;
   event.preventDefault();
   event.stopImmediatePropagation();
 }
@@ -173,26 +186,54 @@ function sendOnce(event) {
 }
 
 /** Only a form that was carried out leads to a page with a message. */
-function finishSending() {
+function finishSending({ persisted }) {
   const sent = JSON.parse(sessionStorage.getItem("sent"));
   sessionStorage.removeItem("sent");
   sending.clear();
-  if (!sent || !document.getElementById("messages")) return;
-  sessionStorage.removeItem(sent.draft);
-  if (sent.address === location.href) scrollTo(0, sent.scrollY);
+  if (!sent || persisted) return;
+  if (document.body.dataset.method === "POST") {
+    // A browser cannot load the answer to a form again. Back and a reload now lead to the page of
+    // the form, and its draft has the fields of this answer.
+    history.replaceState(null, "", sent.address);
+    for (const form of draftForms()) {
+      if (draftName(form) === sent.draft) form.setAttribute("data-edited", "");
+    }
+  } else if (document.getElementById("messages")) {
+    sessionStorage.removeItem(sent.draft);
+    if (sent.address === location.href) scrollTo(0, sent.scrollY);
+  }
+}
+
+const draftForms = () => document.querySelectorAll("form[data-draft]");
+
+/** The beginning of the names of this page's drafts. Other parameters only change its view. */
+function draftsOfPage() {
+  const query = new URLSearchParams(location.search);
+  return `draft ${JSON.stringify([location.pathname, query.get("key"), query.get("name")])}`;
+}
+
+function draftName(form) {
+  const action = new URL(form.getAttribute("action"), location.href);
+  return `${draftsOfPage()} ${action.pathname} ${action.searchParams.get("prefix")}`;
 }
 
 // After Back, a browser would put the typed text into a form that has the newest revision in its
 // hidden fields, and the text would overwrite changes that the user has not seen. A draft
 // therefore has all fields of its form.
-function draftName(form) {
-  return `draft ${form.dataset.draft || location.href} ${form.getAttribute("action")}`;
-}
-
 function keepDrafts() {
   for (const form of document.querySelectorAll("form[data-draft][data-edited]")) {
-    sessionStorage.setItem(draftName(form), JSON.stringify([...new FormData(form)]));
+    const typed = [...form.querySelectorAll("textarea, input:not([type])")]
+      .filter((field) => field.value)
+      .map((field) => [field.ariaLabel ?? field.labels[0].firstChild.data.trim(), field.value]);
+    const fields = [...new FormData(form)];
+    sessionStorage.setItem(draftName(form), JSON.stringify({ fields, typed }));
   }
+}
+
+/** A page from the back/forward cache reads its drafts before the present page is hidden. */
+function noteEdit({ target }) {
+  target.form?.setAttribute("data-edited", "");
+  keepDrafts();
 }
 
 /** Fields with the same name get their values in order. The form can have other rows by now. */
@@ -218,24 +259,51 @@ function draftNotice(form) {
   Object.assign(discard, { type: "button", className: "small", textContent: "Discard" });
   discard.onclick = () => {
     form.removeAttribute("data-edited");
+    sessionStorage.removeItem(draftName(form));
     location.reload();
   };
   notice.append("This form has your earlier input, which may not be saved. ", discard);
   return notice;
 }
 
-function restoreDrafts() {
-  if (document.body.dataset.method !== "GET") return; // The answer to a form has the typed text.
-  // Back, a reload after an outage, or another form of this page, such as Explain. After an error,
-  // this page has the address to which its form was sent.
-  const isReturn = performance.getEntriesByType("navigation")[0]?.type !== "navigate";
-  const comesFrom = (address) => document.referrer.split("?")[0] === address.split(/[?#]/)[0];
-  for (const form of document.querySelectorAll("form[data-draft]")) {
-    const isSameVisit = isReturn || comesFrom(location.href) || comesFrom(form.action);
+function restoreDrafts({ persisted }) {
+  // The answer to a form has the typed text, unless it returns from the back/forward cache.
+  if (document.body.dataset.method !== "GET" && !persisted) return;
+  // Back, a reload, or another form of this page, such as Explain.
+  const isReturn = persisted || performance.getEntriesByType("navigation")[0]?.type !== "navigate";
+  const path = (address) => address.split(/[?#]/)[0];
+  const isSameVisit = isReturn || path(document.referrer) === path(location.href);
+  for (const form of draftForms()) {
     const draft = JSON.parse(sessionStorage.getItem(draftName(form)));
     sessionStorage.removeItem(draftName(form));
-    if (draft && isSameVisit) fill(form, new URLSearchParams(draft));
+    if (draft && isSameVisit) fill(form, new URLSearchParams(draft.fields));
   }
+}
+
+/** The page of an error has no form, and the form may never return. The user can copy the text. */
+function showDrafts() {
+  const list = document.getElementById("typed");
+  if (!list?.hidden) return;
+  for (const name of Object.keys(sessionStorage).filter((one) => one.startsWith(draftsOfPage()))) {
+    for (const [label, value] of JSON.parse(sessionStorage.getItem(name)).typed) {
+      const [term, holder, text] = ["dt", "dd", "pre"].map((tag) => document.createElement(tag));
+      term.textContent = label;
+      text.textContent = value;
+      holder.append(text);
+      list.append(term, holder);
+      list.hidden = false;
+    }
+  }
+}
+
+/** The first input keeps its text, because users often type it before they choose. */
+function showInputs({ target }) {
+  if (!target.matches("[data-inputs]")) return;
+  const holder = document.getElementById(target.dataset.inputs);
+  const { value } = holder.querySelector("input");
+  const template = target.form.querySelectorAll("template")[target.selectedIndex];
+  holder.replaceChildren(template.content.cloneNode(true));
+  holder.querySelector("input").value = value;
 }
 
 /** Until the other page has loaded, the menu shows the choice that this page uses. */
@@ -248,11 +316,13 @@ function submitChoice({ target }) {
 addEventListener("pagehide", keepDrafts);
 addEventListener("pageshow", finishSending);
 addEventListener("pageshow", restoreDrafts);
+addEventListener("pageshow", showDrafts);
 addEventListener("click", ignoreSecondClick, { capture: true });
 document.addEventListener("submit", confirmFirst);
 document.addEventListener("submit", sendOnce);
 document.addEventListener("change", submitChoice);
-document.addEventListener("input", ({ target }) => target.form?.setAttribute("data-edited", ""));
+document.addEventListener("change", showInputs);
+document.addEventListener("input", noteEdit);
 document.addEventListener("click", ({ target }) => target.closest("[data-back]") && history.back());
 
 if (document.getElementById("health")) {
