@@ -348,6 +348,17 @@ async def test_sessions_of_a_user_in_pages(sessions: SessionStore) -> None:
     assert by_id == {session.id: session for _, session in made}
 
 
+async def test_ended_sessions_do_not_shorten_a_page(kv: KV, sessions: SessionStore) -> None:
+    await asyncio.gather(*(sessions.create("ann") for _ in range(8)))
+    ids = [session.id for session in await sessions.of_user("ann")]
+    for ended in (ids.pop(3), ids.pop(0), ids.pop(0)):
+        assert await kv.delete(f"session:{ended}:end")  # As at the end of its lifetime.
+    first = await sessions.of_user("ann", limit=3)
+    last = await sessions.of_user("ann", limit=3, cursor=first.cursor)
+    assert [[one.id for one in page] for page in (first, last)] == [ids[:3], ids[3:]]
+    assert (first.complete, last.complete) == (False, True)
+
+
 async def test_a_page_can_contain_the_largest_sessions(sessions: SessionStore) -> None:
     largest = {"x": "x" * (MAX_SESSION_BYTES - len('{"x":""}'))}
     for _ in range(3):

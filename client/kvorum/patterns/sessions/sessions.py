@@ -445,18 +445,24 @@ class SessionStore:
         """Read all sessions of a user, in no particular order.
 
         With a `limit` (from 1 to MAX_SESSION_PAGE) or a `cursor` (None for the first page), read
-        one page. Like a page of `KV.list`, it can be shorter, and only `complete` tells whether it
-        is the last one. A session that ends during the call may be missing.
+        one page. Only the last page is shorter. A session that ends during the call may be missing.
         """
         deadline = Deadline.of(self._kv, timeout)
         limit, cursor, must_be_complete = paging(limit, cursor)
-        if not must_be_complete:
-            return await self._page_of(user, limit, cursor, deadline)
+        if limit > MAX_SESSION_PAGE and not must_be_complete:
+            raise LimitExceeded(
+                f"the limit of a page of sessions is {limit}; at most {MAX_SESSION_PAGE} are "
+                "allowed: use the cursor to read more",
+                limit="MAX_SESSION_PAGE",
+                maximum=MAX_SESSION_PAGE,
+                actual=limit,
+            )
         sessions: dict[str, Session] = {}  # A rotation can move a session to the next page.
         while True:
-            page = await self._page_of(user, MAX_SESSION_PAGE, cursor, deadline)
+            missing = min(limit - len(sessions), MAX_SESSION_PAGE)
+            page = await self._page_of(user, missing, cursor, deadline)
             sessions |= {session.id: session for session in page}
-            if page.complete:
+            if page.complete or len(sessions) == limit:
                 return replace(page, sessions=tuple(sessions.values()))
             cursor = page.cursor
 
@@ -466,14 +472,7 @@ class SessionStore:
     async def _page_of(
         self, user: Id, limit: int, cursor: str | None, deadline: Deadline
     ) -> SessionPage:
-        if limit > MAX_SESSION_PAGE:
-            raise LimitExceeded(
-                f"the limit of a page of sessions is {limit}; at most {MAX_SESSION_PAGE} are "
-                "allowed: use the cursor to read more",
-                limit="MAX_SESSION_PAGE",
-                maximum=MAX_SESSION_PAGE,
-                actual=limit,
-            )
+        """Read `limit` entries of the index, and return the sessions that have not ended."""
         page = await self._kv.list(
             index=self._index,
             prefix=self._index_value(user, ""),

@@ -217,8 +217,7 @@ class SessionStore:
         """Read all sessions of a user, in no particular order.
 
         With a `limit` (from 1 to MAX_SESSION_PAGE) or a `cursor` (None for the first page), read
-        one page. Like a page of `KV.list`, it can be shorter, and only `complete` tells whether it
-        is the last one. A session that ends during the call may be missing.
+        one page. Only the last page is shorter. A session that ends during the call may be missing.
         """
         return self._kv.run(
             lambda _: self._inner.of_user(user, limit=limit, cursor=cursor, timeout=timeout),
