@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+from contextvars import Context, copy_context
 from pathlib import Path
 from typing import Any
 from weakref import ref
@@ -11,6 +12,7 @@ import pytest
 import kvorum
 from kvorum import KV, patterns
 from kvorum.patterns import sync
+from kvorum.toolkit import CallingThread
 from tests.support.client.targets import on_every_kind
 from tests.support.eventually import eventually
 from tests.support.programs import run_program
@@ -43,6 +45,11 @@ def with_watches():
     kv = kvorum.open_sync(target)
     sync.Cache(kv, "pages", ttl=60, near_cache=True).get("a")
     kv.watch("a").begin()
+
+def with_ended_leases():
+    kv = kvorum.open_sync(target)
+    with sync.Lock(kv, "a", ttl=600), kv.lease(ttl=600):
+        pass
 
 def in_a_context_variable():
     def view():
@@ -85,6 +92,7 @@ with kvorum.open_sync(target) as first:
 for way in (
     blocking,
     with_watches,
+    with_ended_leases,
     in_a_context_variable,
     opened_by_its_first_call,
     at_the_end_of_its_event_loop,
@@ -128,6 +136,22 @@ print(int(kept.add("n")), int(add()))
 
 def connection_of(kv: Any) -> ref[Any]:
     return ref(getattr(kv, "_inner", kv)._backend.connection)
+
+
+def test_the_context_of_an_ended_call_does_not_keep_its_store() -> None:
+    """A timer keeps the context of the call that has set it, also after it was cancelled."""
+    contexts: list[Context] = []
+
+    async def work(inner: KV) -> KV:
+        contexts.append(copy_context())
+        return inner
+
+    kv = kvorum.open_sync("memory:")
+    connection = connection_of(kv)
+    CallingThread(kv).run(work)
+    del kv
+    asyncio.run(eventually(lambda: gc.collect() is None or connection() is None))
+    assert contexts
 
 
 def test_a_held_lock_keeps_its_store_open(tmp_path: Path) -> None:

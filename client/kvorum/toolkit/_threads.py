@@ -22,6 +22,7 @@ from contextvars import ContextVar
 from functools import partial
 from itertools import chain
 from typing import Any, Generic, ParamSpec, Self, TypeVar, overload
+from weakref import ref
 
 from kvorum._base.platform.greenlets import caller_id, mailbox, starter
 from kvorum._base.platform.primitives import RLock, running_loop
@@ -41,8 +42,11 @@ R = TypeVar("R")
 
 _END = object()
 
-_waiting: ContextVar[tuple[object, CallingThread] | None] = ContextVar("_waiting", default=None)
-"""A task, and the thread that waits for it. Other tasks inherit the value, and must ignore it."""
+_waiting: ContextVar[Callable[[], CallingThread | None]] = ContextVar(
+    "_waiting", default=lambda: None
+)
+"""The thread that waits for a task. Other tasks inherit the value, and must ignore it. Timers
+inherit it too, so the reference is weak: they must not keep a dropped store open."""
 
 
 @overload
@@ -145,8 +149,8 @@ async def in_calling_thread(function: Callable[[], T], deadline: Deadline) -> T:
     The task waits only until the deadline, and then raises `DeadlineExceeded`. A function that
     blocks would otherwise keep the turn of the task, and keep the store from closing.
     """
-    task, thread = _waiting.get() or (None, None)
-    if thread is None or running_loop() is None or task is not asyncio.current_task():
+    thread = _waiting.get()()
+    if thread is None or running_loop() is None or thread._task is not asyncio.current_task():  # noqa: SLF001 - a class of this module
         stay_alone()
         with outside_transaction():  # The user cannot know that the pattern runs a transaction.
             return function()
@@ -174,6 +178,8 @@ class CallingThread:
         self._start = starter("kvorum pattern")
         self._lock = RLock()
         self._has_left = self._has_items = False
+        self._task: object = None
+        """The task for which the thread waits in `run`."""
 
     @overload
     def function(self, function: None) -> None: ...
@@ -215,10 +221,12 @@ class CallingThread:
             return start_in_caller(begun, lambda rest: self.run(lambda _: rest))
 
         async def begin(kv: KV) -> T:
-            _waiting.set((asyncio.current_task(), self))
+            self._task = asyncio.current_task()
+            _waiting.set(ref(self))
             try:
                 return await work(kv)
             finally:
+                self._task = None
                 self._has_left = True  # A later function must not delay the calling thread.
 
         stay_alone()

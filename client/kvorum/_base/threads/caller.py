@@ -16,11 +16,12 @@ from kvorum.errors import Closed
 
 T = TypeVar("T")
 
-_served: Final[ContextVar[tuple[asyncio.Task[object], int] | None]] = ContextVar(
+_served: Final[ContextVar[tuple[ref[asyncio.Task[Any]], int] | None]] = ContextVar(
     "_served", default=None
 )
 """The task that runs for a thread, and the ID of this thread. Tasks that the task creates inherit
-the value, so the task has to be compared."""
+the value, so the task has to be compared. Timers inherit it too, and keep it when they are
+cancelled. The reference is therefore weak: the result of the task can refer to the store."""
 
 _is_in_caller: Final = ContextVar("_is_in_caller", default=False)
 
@@ -91,7 +92,7 @@ async def run_for(thread: int, work: Callable[[], Awaitable[T]]) -> T:
     """Remember that the current task runs for this thread, and do the work."""
     task = asyncio.current_task()
     assert task is not None  # noqa: S101 - a coroutine that runs has one
-    _served.set((task, thread))
+    _served.set((ref(task), thread))
     return await work()
 
 
@@ -102,4 +103,4 @@ def current_caller() -> asyncio.Task[object] | int:
     """
     task, served = asyncio.current_task(), _served.get()
     assert task is not None  # noqa: S101 - a coroutine that runs has one
-    return served[1] if served is not None and served[0] is task else task
+    return served[1] if served is not None and served[0]() is task else task
