@@ -279,13 +279,17 @@ async def accepts_write(client: WireClient) -> bool:
 
 
 async def test_a_directory_with_checked_writes_moves_between_the_versions(tmp_path: Path) -> None:
-    """The new version replays the log of the old one, which can open the closed directory again."""
+    """Each version replays the log of the other one, as when it takes over a shared directory."""
     program = """
 import os, sys, kvorum
+from kvorum.patterns import Index, sync
 with kvorum.open_sync(sys.argv[1]) as kv:
+    kv.put("note:1", "plain")
+    kv.put("note:2", "without entries", index_entries=[])
+    sync.Collection(kv, "user", indexes={"city": Index("city")}).put(1, {})
     kv.atomic().check("runs", unchanged_since=kv.revision()).add("runs").commit()
     print(kv.get("runs").value, flush=True)
-    if kv.get("runs").value == 1:
+    if kv.get("runs").value < 3:
         os._exit(0)
 """
     old_python = python_of(PREVIOUS, tmp_path)

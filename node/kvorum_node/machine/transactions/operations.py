@@ -10,7 +10,7 @@ Rules:
 from typing import Final, assert_never
 
 from kvorum import limits
-from kvorum._base.protocol.record_keys import collection_of
+from kvorum._base.protocol.record_keys import catalog_key, collection_of
 from kvorum_node.machine.commands import UnknownInstruction
 from kvorum_node.machine.steps import Steps
 from kvorum_node.machine.transactions import leases, revisions, streams
@@ -146,7 +146,7 @@ def _refuse_record(put: PutOperation, current: Record, view: TransactionView) ->
     command, name = view.command, collection_of(put.key)
     if not (command and command.guards_records) or put.drop_index_entries or name is None:
         return
-    prefix, catalog = name + b":", b"collection:" + name
+    prefix, catalog = name + b":", catalog_key(name)
     if (
         any(entry.index.encode().startswith(prefix) for entry in current.index_entries[:])
         and all(check.key != catalog for check in command.transaction.checks[:])
