@@ -249,6 +249,15 @@ def encode_metadata(metadata: object, key: Key) -> bytes:
     return metadata
 
 
+class CheckedEntries(list[IndexEntry]):
+    """The entries for a put whose transaction checks the catalog, so that they may be empty.
+
+    Such a put needs no `drop_index_entries`, which the owner of a shared directory may not know.
+    """
+
+    __slots__ = ()
+
+
 def set_index_entries(
     written: pb.PutOperation | PutRequest, index_entries: Iterable[IndexEntry], key: Key
 ) -> None:
@@ -268,7 +277,7 @@ def set_index_entries(
         _check_limit(what, "MAX_INDEX_ENTRIES", limits.MAX_INDEX_ENTRIES, count)
     if len(distinct) < count:
         raise InvalidArgument(f"two index entries of {key!r} have the same index and value")
-    if not count and collection_of(written.key) is not None:
+    if not (count or isinstance(index_entries, CheckedEntries)) and collection_of(written.key):
         written.drop_index_entries = True
 
 

@@ -11,8 +11,10 @@ from pydantic import BaseModel, model_validator
 import kvorum
 from kvorum import KV, IndexIncomplete, IndexRequired, UniqueViolation
 from kvorum._tools.local_cluster.processes import free_ports
-from kvorum.patterns import Collection, Index
+from kvorum.patterns import Collection, Index, Unique
+from kvorum.patterns.collection import Catalogs
 from tests.support.node.served import config_at, serving
+from tests.support.releases import PREVIOUS
 from tests.support.workers import worker
 
 pytestmark = [pytest.mark.slow, pytest.mark.disk]
@@ -189,6 +191,24 @@ async def test_workers_of_the_previous_release_share_an_index_of_several_fields(
         await old("a.reindex()")
         assert await app.count("i", prefix=(7,)) == 2
         assert [one async for one in app.verify()] == []
+
+
+async def test_records_without_entries_reach_an_owner_of_the_previous_release(
+    tmp_path: Path,
+) -> None:
+    with worker(PREVIOUS, tmp_path, str(tmp_path / "store")) as owner:
+        await owner.run_async("import kvorum; (kv := kvorum.open_sync(target)).put('owner', 1)")
+        async with kvorum.open(tmp_path / "store") as kv:
+            await Collection(kv, "note").put(1, {})
+            await Catalogs(kv).put("page:1", b"{}")
+            users = Collection(kv, "user", indexes={"email": Unique("email")})
+            await users.put_many({1: {}, 2: {"email": "a"}, 3: {"email": "b"}})
+            await users.update(2, {"email": None})
+            await users.put_to(atomic := kv.atomic(), 4, {})
+            await atomic.commit()
+            await users.drop_index("email")
+            assert (await Collection(kv, "user").reindex()).changed == 1
+            assert not await kv.list(index="user:email")
 
 
 async def test_the_previous_release_cannot_omit_a_required_key(tmp_path: Path) -> None:

@@ -20,6 +20,7 @@ from kvorum.patterns.collection.values import (
     type_name,
 )
 from kvorum.patterns.shared.arguments import Id, check_id, check_text, check_type
+from kvorum.toolkit._inner import CheckedEntries
 
 T = TypeVar("T")
 
@@ -153,7 +154,7 @@ class Schema:
     ) -> list[IndexEntry]:
         """The given index entries, and those of `kept` that do not belong to the collection."""
         others = [entry for entry in kept if not entry.index.startswith(self.prefix)]
-        return others + [indexed.entry for indexed in places]
+        return CheckedEntries(others + [indexed.entry for indexed in places])
 
     def own(self, entries: Iterable[IndexEntry]) -> tuple[IndexEntry, ...]:
         """The entries in the indexes of this collection, with the names of the program."""

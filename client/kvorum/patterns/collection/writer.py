@@ -17,6 +17,7 @@ from kvorum.patterns.collection.rules import Value
 from kvorum.patterns.collection.stored_index import StoredIndex
 from kvorum.patterns.collection.versions import Version
 from kvorum.toolkit import Deadline, check_store
+from kvorum.toolkit._inner import CheckedEntries
 
 _MAX_REMEMBERED: Final = 10_000
 """Each first part of a key can be the name of a collection, and an import can have millions."""
@@ -168,7 +169,8 @@ class Catalogs:
             if revision is not None or exists is not None:
                 atomic.check(key, revision=revision, exists=exists)
             atomic.check(catalog.key, revision=(demand if demand.catalog else version).revision)
-            atomic.put(key, value, index_entries=demand.index_entries, type="bytes", **options)
+            entries = CheckedEntries(demand.index_entries)
+            atomic.put(key, value, index_entries=entries, type="bytes", **options)
             try:
                 return (await atomic.commit(timeout=deadline.left())).revision
             except Conflict as error:
