@@ -8,7 +8,6 @@ checks it. A page is read with one call, and without additional entries.
 
 from collections.abc import AsyncIterator
 from contextlib import suppress
-from functools import partial
 from typing import Any, Final, Generic, Literal, TypeVar, overload
 
 from kvorum import keys
@@ -191,9 +190,8 @@ class Paginator(Generic[T]):
 
     async def _refuse_short_name(self, index: str, deadline: Deadline) -> None:
         """The name of an index without any entries can mean an index of a collection."""
-        names = await listing.stored_names(self._kv, index)
-        read = partial(self._kv.list, index=index, limit=1, keys_only=True)
-        if names and not (await read(timeout=deadline.left())).entries:
+        used = await self._kv.list(index=index, limit=1, keys_only=True, timeout=deadline.left())
+        if not used.entries and (names := await listing.stored_names(self._kv, index)):
             raise InvalidArgument(
                 f"the store has no index {index!r}: the index of a collection begins with its name,"
                 f" so pass index={' or '.join(map(repr, names))}"

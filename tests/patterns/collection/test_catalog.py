@@ -20,7 +20,7 @@ from kvorum import (
     UniqueViolation,
     outside_transaction,
 )
-from kvorum.patterns import Collection, Index, Paginator, Unique, sync
+from kvorum.patterns import Collection, Index, Paginator, Unique, batch_put, sync
 from kvorum.patterns.collection import Catalogs, reindexing
 from tests.support.client.round_trips import counting
 
@@ -481,6 +481,12 @@ async def test_a_paginator_shows_the_name_of_an_index_in_the_store(kv: KV) -> No
     with counting(kv) as trips:
         assert not await pages.page()
     assert trips.requests == ["list"]
+
+    # For an index that the program maintains, the paginator of a request reads no catalog.
+    await batch_put(kv, {f"collection:summer:{n}": n for n in range(1001)})
+    with counting(kv) as trips:
+        assert not await Paginator(kv, index="city", value="Rome").page()
+    assert trips.requests == ["list", "list"]
 
 
 async def test_index_entries_of_a_value_for_another_type(memory: KV) -> None:
