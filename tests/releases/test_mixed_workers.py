@@ -107,5 +107,5 @@ def test_a_changed_key_prefix_is_found(old: Worker, new: Worker) -> None:
         new.run("kvorum.patterns.Lock._area = 'lock'")
 
 
-def test_every_pattern_has_calls() -> None:
-    assert CALLS.keys() >= PATTERNS
+def test_every_pattern_of_the_previous_release_has_calls(old: Worker) -> None:
+    assert not (PATTERNS - CALLS.keys()) & set(old.value("dir(patterns)"))
