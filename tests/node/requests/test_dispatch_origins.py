@@ -159,6 +159,7 @@ def test_every_reason_has_an_error() -> None:
     general = {
         "ENTRY_TOO_LARGE": "OVERLOADED",
         "LEASE_DENIED": "PERMISSION_DENIED",
+        "NOT_A_STREAM": "OPERATION_FAILED",
         "RECORD_OF_COLLECTION": "INVALID_ARGUMENT",
         "TOO_MANY_LEASES": "LIMIT_EXCEEDED",
         "TOO_MANY_LEASE_KEYS": "LIMIT_EXCEEDED",
