@@ -225,16 +225,29 @@ class Connection:
                 await asyncio.shield(asyncio.wrap_future(others))
                 continue
             try:
-                # The tasks of the backend must not keep the context variables of this caller.
-                attempt = self._open_backend(in_new_thread=in_new_thread)
-                await asyncio.create_task(attempt, name="kvorum opening", context=Context())
+                await self._open_backend(in_new_thread=in_new_thread)
             finally:
                 self._opening = None
                 mine.set_result(None)
         raise Closed("the store is closed")
 
     async def _open_backend(self, *, in_new_thread: bool) -> None:
-        backend = await (self._open_in_new_thread() if in_new_thread else self._opener())
+        async def attempt() -> RootBackend:
+            return await (self._open_in_new_thread() if in_new_thread else self._opener())
+
+        # The tasks of the backend must not keep the context variables of this caller.
+        opening = asyncio.create_task(attempt(), name="kvorum opening", context=Context())
+        try:
+            self._use(await opening)
+        except asyncio.CancelledError:  # It can arrive just after the task has succeeded.
+            if not opening.cancelled() and opening.exception() is None:
+                if in_new_thread:
+                    self._use(opening.result())
+                else:  # `async with` calls no `close` if its beginning is cancelled.
+                    await clean_up(opening.result().close(), self)
+            raise
+
+    def _use(self, backend: RootBackend) -> None:
         # Only `LoopThread.call` prepares the process for a fork that runs no hooks.
         self._may_call_here = not forks.may_fork_unannounced()
         self._resolver, self._loop = Resolver(backend), asyncio.get_running_loop()
