@@ -348,7 +348,7 @@ def test_a_group_of_commands_imports_no_other_group() -> None:
 def test_what_commands_of_the_node_use_from_the_command_line_needs_only_the_base() -> None:
     """Otherwise the node would depend on the rest of the client through these modules."""
     only_for_clients = (
-        *("completion", "infer_value", "membership", "namespace_option"),
+        *("completion", "following", "infer_value", "membership", "namespace_option"),
         *("namespace_view", "node_view", "part_file", "partitions", "store", "transfer_view"),
     )
     paths = [

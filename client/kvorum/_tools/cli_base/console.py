@@ -9,6 +9,7 @@ import logging
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from datetime import datetime
 from pathlib import Path
 from typing import Any, Final, TextIO
 
@@ -116,6 +117,16 @@ def new_table(*columns: str, numbers: Sequence[str] = (), cut: Sequence[str] = (
             no_wrap=column in numbers or (bool(cut) and column not in cut),
         )
     return table
+
+
+def show_instant(at: datetime) -> str:
+    """Format a time with milliseconds, the precision of the store."""
+    return at.isoformat(timespec="milliseconds")
+
+
+def show_bytes(data: bytes, keep: str = "\n\t") -> str:
+    """Like `printable`, for bytes. Those that are not UTF-8 are escaped too."""
+    return printable(data.decode(errors="backslashreplace"), keep)
 
 
 def show_path(path: Path) -> str:

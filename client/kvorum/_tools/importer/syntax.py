@@ -4,17 +4,23 @@ import csv
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 from kvorum.errors import InvalidArgument
-
-if TYPE_CHECKING:
-    from _csv import Reader
 
 _NULL: Final = "\\N"
 _ESCAPE: Final = re.compile(r"\\(.)", re.DOTALL)
 _ESCAPED: Final = dict(zip("0bfnrtvZ", "\0\b\f\n\r\t\v\x1a", strict=True))
 """Those that PostgreSQL and MySQL write. Any other character after a backslash means itself."""
+
+
+class Rows(Iterable[list[str]], Protocol):
+    """What `csv.reader` returns."""
+
+    @property
+    def line_num(self) -> int: ...
+
+    def __next__(self) -> list[str]: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,9 +36,7 @@ class Syntax:
     has_short_rows: bool = False
     """Whether rows may leave out their last cells, which are then empty."""
 
-    def rows(
-        self, lines: Iterable[str], separator: str, *, has_spaces: bool, strict: bool
-    ) -> Reader:
+    def rows(self, lines: Iterable[str], separator: str, *, has_spaces: bool, strict: bool) -> Rows:
         """Return the rows. Their cells still have the escape sequences, which `read` decodes."""
         if self.has_escapes:
             # The reader removes one backslash of each pair, and the one before the character.

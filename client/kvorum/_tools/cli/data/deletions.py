@@ -95,7 +95,7 @@ def _as_json(deleted: Changes[bytes], partition: int | None) -> bytes:
     keys = [change.key for change in deleted.changes]
     content = {
         "revision": deleted.revision,
-        "at": entry_view.show_instant(deleted.at),
+        "at": console.show_instant(deleted.at),
         "deleted": len(keys),
         "first": min(keys),
         "last": max(keys),
@@ -107,7 +107,7 @@ def _as_line(deleted: Changes[bytes], partition: int | None) -> bytes:
     keys = [change.key for change in deleted.changes]
     parts = [
         str(deleted.revision) if partition is None else f"{partition}/{deleted.revision}",
-        entry_view.show_instant(deleted.at),
+        console.show_instant(deleted.at),
         f"{len(keys):5}",
         " to ".join(map(entry_view.show_key, sorted({min(keys), max(keys)}))),
     ]

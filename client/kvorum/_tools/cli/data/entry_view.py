@@ -2,7 +2,6 @@
 
 import json
 import shlex
-from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
 
 from kvorum._tools.cli_base import console
@@ -22,26 +21,17 @@ def describe(entry: Entry[bytes]) -> dict[str, Any]:
         "revision": entry.revision,
         "created_revision": entry.created_revision,
         "version": entry.version,
-        "updated_at": show_instant(entry.updated_at),
-        "expires_at": None if entry.expires_at is None else show_instant(entry.expires_at),
+        "updated_at": console.show_instant(entry.updated_at),
+        "expires_at": None if entry.expires_at is None else console.show_instant(entry.expires_at),
         **({} if entry.lease is None else {"lease": entry.lease}),
         **({} if entry.index_value is None else {"index_value": entry.index_value}),
     }
 
 
-def show_instant(at: datetime) -> str:
-    """Format a time with milliseconds, the precision of the store."""
-    return at.isoformat(timespec="milliseconds")
-
-
 def preview(entry: Entry[bytes]) -> str:
     """Return the value as text, truncated for a list."""
-    shown = show_bytes(entry.value[:PREVIEW_BYTES])
+    shown = console.show_bytes(entry.value[:PREVIEW_BYTES])
     return shown if len(entry.value) <= PREVIEW_BYTES else f"{shown}... ({len(entry.value)} bytes)"
-
-
-def show_bytes(data: bytes, keep: str = "\n\t") -> str:
-    return console.printable(data.decode(errors="backslashreplace"), keep)
 
 
 def hint_if_pattern(prefix: str) -> None:

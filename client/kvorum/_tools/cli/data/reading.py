@@ -15,7 +15,6 @@ from kvorum._tools.cli.data.entry_view import (
     describe,
     hint_if_pattern,
     preview,
-    show_bytes,
 )
 from kvorum._tools.cli_base import console
 from kvorum._tools.cli_base.completion import complete_key
@@ -237,7 +236,7 @@ def _print_page_as_json(page: Page[Any], *, keys_only: bool) -> None:
 def _print_page(page: Page[Any], *, keys_only: bool) -> None:
     if keys_only and sys.stdout.isatty():
         for entry in page.entries:
-            print(show_bytes(codecs.encode_key(entry.key), keep=""))
+            print(console.show_bytes(codecs.encode_key(entry.key), keep=""))
     elif keys_only:
         console.write(b"".join(codecs.encode_key(entry.key) + b"\n" for entry in page.entries))
     else:
@@ -253,7 +252,7 @@ def _print_entries(entries: Iterable[Entry[bytes]]) -> None:
         table = console.new_table("key", "value", "revision", numbers=["revision"])
         for entry in entries:
             table.add_row(
-                Text(show_bytes(codecs.encode_key(entry.key), keep="")),
+                Text(console.show_bytes(codecs.encode_key(entry.key), keep="")),
                 Text(preview(entry)),
                 str(entry.revision),
             )
@@ -269,6 +268,8 @@ def _print_value(entry: Entry[bytes]) -> None:
         value = codecs.decode_value(entry.value, json_text.VALUE, entry.key)
         indented = json_text.dumps(value, indent=2)
     except DecodeError, RecursionError:
-        console.out().print(Text(show_bytes(entry.value)), soft_wrap=True)
+        console.out().print(Text(console.show_bytes(entry.value)), soft_wrap=True)
     else:
-        console.out().print(JSONHighlighter()(show_bytes(indented.encode())), soft_wrap=True)
+        console.out().print(
+            JSONHighlighter()(console.show_bytes(indented.encode())), soft_wrap=True
+        )

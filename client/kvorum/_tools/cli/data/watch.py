@@ -90,7 +90,7 @@ async def _print(
 def _as_json(change: Change[bytes], partition: int | None) -> bytes:
     content: dict[str, Any] = {
         "revision": change.revision,
-        "at": entry_view.show_instant(change.at),
+        "at": console.show_instant(change.at),
         "kind": change.kind,
         "key": change.key,
     }
@@ -105,7 +105,7 @@ def _as_json(change: Change[bytes], partition: int | None) -> bytes:
 def _as_line(change: Change[bytes], partition: int | None) -> bytes:
     parts = [
         str(change.revision) if partition is None else f"{partition}/{change.revision}",
-        entry_view.show_instant(change.at),
+        console.show_instant(change.at),
         f"{change.kind:6}",
         entry_view.show_key(change.key),
     ]

@@ -9,7 +9,6 @@ from typing import Annotated, Any, Final, cast
 import typer
 
 from kvorum import KV, limits
-from kvorum._tools.cli.data.entry_view import show_bytes, show_instant
 from kvorum._tools.cli.patterns.json_view import print_json
 from kvorum._tools.cli_base import console, infer_value
 from kvorum._tools.cli_base.durations import METAVAR, seconds
@@ -196,11 +195,11 @@ async def _print_after(
 
 
 def _print_entry(entry: StreamEntry[bytes], *, as_json: bool) -> None:
-    at = show_instant(entry.at)
+    at = console.show_instant(entry.at)
     if as_json:
         print_json({"id": entry.id, "at": at, **json_text.describe_value(entry.value)})
     else:
-        console.write(f"{entry.id}  {at}  {show_bytes(entry.value, keep='')}\n".encode())
+        console.write(f"{entry.id}  {at}  {console.show_bytes(entry.value, keep='')}\n".encode())
 
 
 def _describe(name: str, info: StreamInfo) -> dict[str, Any]:
@@ -209,8 +208,8 @@ def _describe(name: str, info: StreamInfo) -> dict[str, Any]:
         "length": info.length,
         "appended": info.appended,
         "status": info.status,
-        "updated_at": show_instant(info.updated_at),
-        "expires_at": None if info.expires_at is None else show_instant(info.expires_at),
+        "updated_at": console.show_instant(info.updated_at),
+        "expires_at": None if info.expires_at is None else console.show_instant(info.expires_at),
     }
 
 
