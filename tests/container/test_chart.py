@@ -19,6 +19,7 @@ import pytest
 
 import kvorum
 from kvorum._base.security.tokens import token_id
+from kvorum_node.machine import levels
 from tests.container.application import Application
 from tests.container.release import CHART, WAIT, Release
 from tests.kubernetes.control_plane import ControlPlane
@@ -403,16 +404,15 @@ def test_a_subchart_is_installed_and_restored_after_the_loss_of_all_volumes(
         kubectl -n store wait job/now --for condition=Complete --timeout 5m
         kubectl -n store logs job/now
         kubectl -n store delete pvc/data-store-kvorum-0 pod/store-kvorum-0
-        kubectl -n store rollout status statefulset/store-kvorum --timeout 5m
     """)
-    in_application = "kubectl -n store exec store -- kvorum"
-    wait_for(lambda: plane.run(f"{in_application} put started 2").returncode == 0)
+    log = "kubectl -n store logs store-kvorum-0"
+    wait_for(lambda: "creates an empty one only while" in plane.run(log).stdout, seconds=300)
 
     [file] = re.findall(r"^saved (\S+)$", saved, re.M)
     upgrade += f" --set kvorum.restore.claim=store-kvorum-backups,kvorum.restore.file={file}"
     commands = re.findall(r"kubectl delete [^\n\\]+", plane.must_fail(upgrade))
     plane.must("\n".join([*commands, upgrade]))
-    assert plane.must(f"{in_application} get started --timeout 2m") == "1"
+    assert plane.must("kubectl -n store exec store -- kvorum get started --timeout 2m") == "1"
     plane.must(upgrade)
     plane.must("helm uninstall store -n store")
 
@@ -432,7 +432,8 @@ def test_an_installation_of_the_previous_chart_is_upgraded(plane: ControlPlane) 
         return release.until_complete(), *map(release.execute, commands)
 
     before = state()
-    release.upgrade(f"--set image.tag={kvorum.__version__} {WAIT}")
+    keeps_level = f"settings.max_feature_level={levels.OLDEST}"  # or no rollback is possible
+    release.upgrade(f"--set image.tag={kvorum.__version__},{keeps_level} {WAIT}")
     assert state() == before
     peers = f"{release.name}-peers.kvorum.svc.cluster.local"
     release.execute(f"kvorum get greeting --target kvorum://{peers}:7100/shop")
