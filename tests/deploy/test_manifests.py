@@ -211,6 +211,12 @@ def test_cert_manager_creates_the_documented_certificate(tmp_path: Path) -> None
     assert find(objects, "Issuer", ca["issuerRef"]["name"])["spec"] == {"selfSigned": {}}
 
 
+def test_the_documented_overlay_permits_no_further_cluster(tmp_path: Path) -> None:
+    objects = documented_overlay("kvorum-permit", tmp_path)
+    assert "Pod" not in {item["kind"] for item in objects}
+    assert "KVORUM_CREATION_PERMIT" in {variable["name"] for variable in nodes(objects)[2]["env"]}
+
+
 def test_the_documented_overlay_adds_the_label_for_prometheus(
     prod: list[Object], tmp_path: Path
 ) -> None:
