@@ -109,7 +109,12 @@ def test_a_field_is_found_in_binary_values() -> None:
 
 
 @pytest.mark.parametrize(
-    "value", ["TokenError: it has expired", "The session is over.", '{"key":"sessions-per-day"}']
+    "value",
+    [
+        "TokenError: it has expired",
+        '"The session of your Subscription is over."',
+        '{"key":"sessions-per-day"}',
+    ],
 )
 def test_a_mere_word_is_no_secret(value: str) -> None:
     assert (text.secret_in(value), text.until_secret(value)) == ("", value)

@@ -70,7 +70,7 @@ _SECRET_VALUE: Final = re.compile(
     r"|kvorum_[0-9a-f]{12}_"  # the ID of a token of kvorum
 )
 """What precedes a secret in text."""
-_BEFORE_KEY: Final = re.compile(r'(?:^|"key":\s*)"(?=([^"]*))')
+_BEFORE_KEY: Final = re.compile(r'(?:^|"key":\s*)"(?=([^"\s]{0,1024}))')
 """What precedes a key in a value. That of a job is a field, or the whole value of a record."""
 _BINARY: Final = re.compile("[\0\udc80-\udcff]")
 _SEARCHED_BYTES: Final = 256 * 1024
