@@ -110,3 +110,26 @@ async def test_debounce(example: Path, node: SecuredNode) -> None:
             assert (job.value, json.loads(record.metadata)["follows"]) == ("c", job.id)
         assert await finish(queue, 1) == ["e"]
         assert not await kv.list("queue:")
+
+
+async def test_groups(example: Path, node: SecuredNode) -> None:
+    async with both(example, node) as (kv, ts):
+        queue, group = Queue(kv, "{mails}"), "chat:7%"
+        assert [await ts(f"{MAILS}.pause(g)", g=group) for _ in "ab"] == [True, False]
+        first = await ts(f"{MAILS}.put(1, {{group, delayMs: 9e6}})", group=group)
+        await queue.put(2, group=group)
+        puts = f"[3, 4, 5].map((n) => {MAILS}.putTo(c, n, {{group, key: `${{n}}`}}))"
+        await ts(f"(globalThis.c = kv.atomic(), {puts}, c.commit().then(() => 0))", group=group)
+        assert [(one.name, one.jobs) for one in (await queue.statistics()).paused_groups] == [
+            (group, 5)
+        ]
+        assert [await ts(f"{MAILS}.resume(g)", g=group) for _ in "ab"] == [True, False]
+        await queue.put(0)
+        assert await finish(queue, 1) == [0]  # This worker also admits the delayed job.
+        assert await ts(f"{MAILS}.cancel(id)", id=first) is True
+        assert await ts(f"{MAILS}.cancel({{key: '4'}})") is True
+        assert await finish(queue, 3) == [2, 3, 5]
+        await queue.run(print, until_empty=True)
+        assert not await kv.list("queue:")
+        with pytest.raises(Thrown, match="1 to 128 bytes"):
+            await ts(f"{MAILS}.put(1, {{group: ''}})")

@@ -255,3 +255,16 @@ def test_jobs_are_cancelled_and_schedules_are_listed_and_ended(every_store: Sync
     assert "use unschedule" in ran.err
     assert as_json("unschedule", MAILS, "weekly") == {"unscheduled": 1}
     assert "has no schedules" in queue("schedules", MAILS).err
+
+
+def test_groups_are_shown_paused_and_resumed(every_store: SyncKV) -> None:
+    ids = [queue("put", MAILS, "1", "--group", group).out.strip() for group in "abb"]
+    assert queue("pause", MAILS, "a").out == "the group 'a' is paused\n"
+    assert re.search(r"b +2 +active\s+a +1 +paused", queue("status", MAILS).out)
+    assert as_json("status", MAILS)["paused_groups"] == [
+        {"name": "a", "jobs": 1, "is_paused": True}
+    ]
+    assert as_json("status", MAILS, ids[0])["group"] == "a"
+    assert queue("resume", MAILS, "a").out == "the group 'a' is resumed\n"
+    assert "is not paused" in queue("resume", MAILS, "a").err
+    assert not sync.Queue(every_store, MAILS).statistics().paused_groups

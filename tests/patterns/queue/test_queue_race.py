@@ -8,6 +8,7 @@ import random
 import signal
 import sys
 from asyncio.subprocess import DEVNULL, Process
+from itertools import batched
 
 import pytest
 
@@ -46,16 +47,35 @@ async def main():
 asyncio.run(main())
 """
 
+GROUPS = 12
+GROUPED_JOBS = 360
+GROUP_WORKER = """
+import asyncio, random, sys, kvorum
+from kvorum.patterns import Queue
+
+async def handle(job):
+    if random.Random(f"{job.value} {job.attempt}").random() < 0.1:
+        raise ValueError("by chance")
+    await job.finish(job.kv.atomic().append(f"effect:{job.group}:", job.value).add("total"))
+
+async def main():
+    async with kvorum.open(sys.argv[1], timeout=60) as kv:
+        await Queue(kv, "race").run(handle, concurrency=4, lease=1, backoff=0.01, max_attempts=1000)
+
+asyncio.run(main())
+"""
+
 
 class Workers:
     """Processes that are killed at random, and replaced."""
 
-    def __init__(self, target: str) -> None:
+    def __init__(self, target: str, program: str = WORKER) -> None:
+        self._program = program
         self._target = target
         self._processes: list[Process] = []
 
     async def start(self) -> None:
-        command = [sys.executable, "-c", WORKER, self._target]
+        command = [sys.executable, "-c", self._program, self._target]
         self._processes.append(await asyncio.create_subprocess_exec(*command, stderr=DEVNULL))
 
     async def kill_one(self) -> None:
@@ -77,10 +97,10 @@ async def put_jobs(kv: KV) -> None:
         await atomic.commit()
 
 
-async def until_done(kv: KV, share: float) -> None:
+async def until_done(kv: KV, share: float, jobs: int = JOBS) -> None:
     """Return once this share of all jobs has taken effect."""
     total = 0
-    while total < JOBS * share:
+    while total < jobs * share:
         await asyncio.sleep(0.05)
         entry = await kv.get("total")
         total = 0 if entry is None else entry.value
@@ -108,6 +128,38 @@ async def test_each_job_takes_effect_exactly_once(three_nodes: LocalCluster) -> 
         assert effects == {f"effect:{number}": 1 for number in range(JOBS)}
         statistics = await Queue(kv, "race").statistics()
         assert (statistics.waiting, statistics.delayed, statistics.dead) == (0, 0, 0)
+
+
+async def test_the_jobs_of_groups_take_effect_once_and_in_order(three_nodes: LocalCluster) -> None:
+    chance, workers = random.Random(1), Workers(three_nodes.target, GROUP_WORKER)
+    groups = [chance.randrange(GROUPS) for _ in range(GROUPED_JOBS)]
+    async with kvorum.open(three_nodes.target, timeout=60) as kv:
+        queue, rounds = Queue(kv, "race"), 4
+        try:
+            for _ in range(2):
+                await workers.start()
+            for part, numbers in enumerate(
+                batched(range(GROUPED_JOBS), GROUPED_JOBS // rounds, strict=True)
+            ):
+                for number in numbers:
+                    await queue.put(number, group=groups[number])
+                    if number == numbers[len(numbers) // 2]:
+                        await workers.kill_one()
+                        await workers.start()
+                await queue.pause(paused := chance.randrange(GROUPS))
+                await until_done(kv, (part + 0.3) / rounds, GROUPED_JOBS)
+                if part == 1:
+                    three_nodes.kill(leader := await three_nodes.leader())
+                    await three_nodes.restart(leader)
+                await queue.resume(paused)
+            await until_done(kv, 1, GROUPED_JOBS)
+        finally:
+            await workers.end()
+        for group in range(GROUPS):
+            *effects, _ = await kv.list(f"effect:{group}:")  # The last key is the state.
+            expected = [number for number, its in enumerate(groups) if its == group]
+            assert [effect.value for effect in effects] == expected
+        assert not await kv.list("queue:race:job:")
 
 
 @pytest.mark.parametrize("order", ["effect first", "delete first"])

@@ -12,6 +12,7 @@ Modules:
     slots.py           the limit of jobs that run at a time
     worker/            the worker of `Queue.run`
     reports.py         what a queue reports about its jobs
+    statistics.py      counts jobs and groups
     listing.py         finds the queues of a store, and the jobs in a state
     dead_jobs.py       retries and deletes dead jobs
     debouncing.py      replaces the job that has a key
@@ -22,6 +23,7 @@ Modules:
     schedules.py       when a scheduled job runs
     running_job.py     whether the caller of `put` is a running job
     search.py          how a worker finds the jobs that it can take
+    groups.py          which job of a group comes next
     delays.py          when a waiting worker expects delayed jobs
     job_lease.py       which worker has a job
     taken_job.py       what becomes of a job that a worker has taken
@@ -33,6 +35,7 @@ from kvorum.patterns.queue.listing import queue_names
 from kvorum.patterns.queue.queue import Queue
 from kvorum.patterns.queue.reports import (
     DeadJob,
+    GroupStatistics,
     JobInfo,
     JobPage,
     JobState,
@@ -45,6 +48,7 @@ __all__ = [
     "BlockingJob",
     "DeadJob",
     "FinalError",
+    "GroupStatistics",
     "Job",
     "JobInfo",
     "JobPage",

@@ -53,6 +53,7 @@ class Attempt(Generic[T]):
         """The store as the program has given it to the queue."""
         self.id: Final = taken.job.place.job
         self.run_id: Final = taken.job.run_id
+        self.group: Final = taken.job.place.group_name
         self.number: Final = taken.attempt
         self.errors: Final = taken.job.errors
         self.state: State | None = None

@@ -37,9 +37,10 @@ async def bury_place(kv: KV, queue_keys: QueueKeys, error: DecodeError) -> None:
     """Replace a place that has a wrong key with a dead job."""
     if (entry := await kv.get(error.key, type="bytes")) is None:
         return
-    place = entry.key.removeprefix(queue_keys.places)
+    lane = queue_keys.grouped if entry.key.startswith(queue_keys.groups) else queue_keys
+    place = entry.key.removeprefix(lane.places)
     burying = kv.atomic().check(entry.key, revision=entry.revision)
-    burying.delete(entry.key).delete(queue_keys.holds + place)
+    burying.delete(entry.key).delete(lane.holds + place)
     record = await kv.get(queue_keys.jobs + place.rpartition(":")[2], type="bytes")
     if record is not None:
         burying.check(record.key, revision=record.revision)
@@ -57,6 +58,7 @@ async def _is_elsewhere(kv: KV, queue_keys: QueueKeys, record: Entry[bytes]) -> 
         place = JobRecord.read(record).place
     except DecodeError:
         return False
+    queue_keys = queue_keys.of(place)
     reading = kv.atomic().get(queue_keys.dead + place.job, type="bytes")
     for waiting in (place, place.ready):
         reading.get(f"{queue_keys.places}{waiting}", type="bytes")

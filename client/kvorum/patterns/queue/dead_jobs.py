@@ -25,7 +25,7 @@ from kvorum.toolkit._moved_time import moved_time
 OnJobs = Callable[[int], Awaitable[object]]
 
 _BATCH_JOBS: Final = limits.MAX_TRANSACTION_OPERATIONS // 4
-"""The number of jobs in one transaction. Retrying a job needs a check and three writes."""
+"""The number of jobs in one transaction. Retrying a plain job needs a check and three writes."""
 
 
 def revive(
@@ -34,7 +34,7 @@ def revive(
     """Let a dead job wait again, with its key, if it is still dead. `mark` is its dead record."""
     now = moved_time(kv).ahead() + datetime.now(UTC)
     job, time = JobRecord.read(entry), keys.time(distinct(now))
-    place = replace(job.place, area="ready", time=time, attempts=0)
+    place = replace(job.place, area="behind" if job.place.group else "ready", time=time, attempts=0)
     atomic.check(mark.key, revision=mark.revision).delete(mark.key)
     write_job(atomic, queue_keys, replace(job, place=place, key=text_in(mark)))
     return atomic

@@ -19,7 +19,7 @@ class Delays:
     """The holds of delayed jobs whose end one watch has not reported yet."""
 
     def __init__(self, queue_keys: QueueKeys) -> None:
-        self._prefix = f"{queue_keys.holds}later:"
+        self._prefixes = f"{queue_keys.holds}later:", f"{queue_keys.grouped.holds}later:"
         self._holds: set[str] = set()
         self._reads: list[tuple[float, str]] = []
         """A heap with a time for each hold. It may still have holds that have ended."""
@@ -39,7 +39,7 @@ class Delays:
         for change in changes:
             if change.entry is None:
                 self._holds.discard(change.key)
-            elif change.key.startswith(self._prefix):
+            elif change.key.startswith(self._prefixes):
                 self._add(change.entry, changes.at)
 
     def next_read(self) -> float:

@@ -39,6 +39,11 @@ class Job(Generic[T]):
         return self._attempt.run_id
 
     @property
+    def group(self) -> str | None:
+        """The group that was given to `Queue.put`, as text."""
+        return self._attempt.group
+
+    @property
     def due_at(self) -> datetime:
         """When the first attempt of this run was due, in UTC."""
         return self._attempt.due_at

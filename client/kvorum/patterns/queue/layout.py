@@ -12,10 +12,22 @@ A PLACE is one of
     later:TIME:PRIORITY:ATTEMPTS:ID      the job is delayed, until its hold has expired
     running:TIME:PRIORITY:ATTEMPTS:ID    a worker renews the hold. If the worker dies, it expires
 
+The jobs of groups have their places and holds below `queue:NAME:group:`, where workers without
+groups do not look. There are three more records (groups.py):
+
+    queue:NAME:group:line:GROUP:      a stream with the first PLACE of each job of the group
+    queue:NAME:group:changed:GROUP:   an empty stream. It asks a worker to look at the line
+    queue:NAME:group:paused:GROUP     exists while the group is paused
+
+Their PLACE has GROUP:NUMBER before the ID. NUMBER is the job's entry in the line, or 0 before a
+worker has read it. A job waits for the earlier ones of its group at a fourth kind of place:
+
+    behind:GROUP:TIME:PRIORITY:ATTEMPTS:NUMBER:ID
+
 Rules of this file:
 
-- A job can be taken if its place has no hold. Whoever takes it moves it to a running place,
-  whose value says which attempt has the job (job_lease.py).
+- A job can be taken if its place has no hold, and is not behind. Whoever takes it moves it to a
+  running place, whose value says which attempt has the job (job_lease.py).
 - Only the store decides when a hold expires. TIME, from which on the job can be taken, comes from
   the clock of a client: it affects the order of the jobs, and nothing else.
 - Each range is in the order in which its jobs are taken. So a worker finds jobs among the first
@@ -32,7 +44,8 @@ import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from typing import Final, Literal, Self, get_args
+from functools import cached_property
+from typing import Final, Literal, Self
 
 from kvorum import keys, limits
 from kvorum.atomic import Atomic
@@ -41,8 +54,9 @@ from kvorum.errors import DecodeError
 from kvorum.kv import KV
 from kvorum.watching import Changes
 
-Area = Literal["ready", "later", "running"]
-_AREAS: Final = get_args(Area)
+Area = Literal["ready", "later", "running", "behind"]
+_AREAS: Final = ("ready", "later", "running")
+"""The areas from which workers take jobs."""
 
 _logger: Final = logging.getLogger("kvorum.patterns")
 
@@ -89,17 +103,25 @@ class JobPlace:
     """How often the job was taken."""
     job: str
     """Its ID."""
+    group: str = ""
+    """The escaped name of its group. Empty if it has none."""
+    number: int = 0
+    """Its entry in the line of the group. 0 if it is dead, or has never left its first place."""
 
     @classmethod
     def parse(cls, text: str) -> Self:
         """Parse a PLACE. Raise `ValueError` unless a worker can find and move this place."""
-        area, first, second, attempts, job = text.split(":")
-        if area == "ready":
-            place = cls("ready", first, second, int(attempts), job)
+        if text.startswith("behind:"):
+            _, group, time, rank, attempts, number, job = text.split(":")
+            place = cls("behind", rank, time, int(attempts), job, group, int(number))
         else:
-            place = cls(
-                "later" if area == "later" else "running", second, first, int(attempts), job
-            )
+            area, first, second, attempts, *in_group, job = text.split(":")
+            group, number = in_group or ("", "0")
+            rest = int(attempts), job, group, int(number)
+            if area == "ready":
+                place = cls("ready", first, second, *rest)
+            else:
+                place = cls("later" if area == "later" else "running", second, first, *rest)
         if str(place) != text or place.attempts < 0 or len(text.encode()) > _MAX_PLACE_BYTES:
             raise ValueError(text)
         return place
@@ -108,14 +130,25 @@ class JobPlace:
     def of_key(cls, key: str, prefix: str) -> Self:
         """Parse the key of a place or a hold. Raises `DecodeError` if it is damaged."""
         try:
-            return cls.parse(key.removeprefix(prefix))
+            place = cls.parse(key.removeprefix(prefix))
+            if bool(place.group) != prefix.split(":", 2)[2].startswith("group:"):
+                raise ValueError(key)  # noqa: TRY301 - the same damage
         except ValueError:
             reason = "the key must end like ready:PRIORITY:TIME:ATTEMPTS:ID"
             raise damaged(key, reason) from None
+        return place
 
     def __str__(self) -> str:
         order = (self.urgency, self.time) if self.area == "ready" else (self.time, self.urgency)
-        return ":".join((self.area, *order, str(self.attempts), self.job))
+        if not self.group:
+            return ":".join((self.area, *order, str(self.attempts), self.job))
+        middle = *order, str(self.attempts)
+        middle = (self.group, *middle) if self.area == "behind" else (*middle, self.group)
+        return ":".join((self.area, *middle, str(self.number), self.job))
+
+    @property
+    def group_name(self) -> str | None:
+        return keys.unescape(self.group) if self.group else None
 
     @property
     def turn(self) -> tuple[str, str]:
@@ -139,7 +172,8 @@ class JobPlace:
     @property
     def running(self) -> JobPlace:
         """Where a worker moves the job when it takes it."""
-        return JobPlace("running", self.urgency, self.time, self.attempts + 1, self.job)
+        rest = self.attempts + 1, self.job, self.group, self.number
+        return JobPlace("running", self.urgency, self.time, *rest)
 
     @property
     def ready(self) -> JobPlace:
@@ -167,6 +201,21 @@ class Window:
     """The IDs of the scheduled jobs that have a replacement."""
     delays: tuple[Entry[None], ...]
     """The holds of the first delayed places."""
+    has_groups: bool
+    """Whether the queue has any key of a group."""
+    has_changed_groups: bool = False
+    """Whether groups may have further jobs that no worker has admitted yet."""
+
+    def joined(self, other: Window) -> Window:
+        """Add the places of groups, which were read later."""
+        lasts = filter(None, (self.last_ready, other.last_ready))
+        return replace(
+            self,
+            free=self.free + other.free,
+            last_ready=min(lasts, key=lambda place: place.turn, default=None),
+            backlog=self.backlog + other.backlog,
+            delays=self.delays + other.delays,
+        )
 
     def first(self) -> dict[str, JobPlace]:
         """The free places whose turn comes before that of the ready places that were not read."""
@@ -179,17 +228,39 @@ def urgency(priority: int) -> str:
 
 
 class QueueKeys:
-    """The keys of a queue."""
+    """The keys of a queue. `places` and `holds` belong either to plain jobs or to groups."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, *, in_groups: bool = False) -> None:
+        self._name = name
         self.prefix: Final = keys.prefix("queue", keys.check_name(name, "a queue"))
         self.index: Final = f"queue.{name}"
         """The unique index of the keys that jobs were given."""
         self.jobs: Final = f"{self.prefix}job:"
-        self.places: Final = f"{self.prefix}place:"
-        self.holds: Final = f"{self.prefix}hold:"
+        self.groups: Final = f"{self.prefix}group:"
+        self.places: Final = f"{self.groups if in_groups else self.prefix}place:"
+        self.holds: Final = f"{self.groups if in_groups else self.prefix}hold:"
+        self.changed: Final = f"{self.groups}changed:"
+        self.paused: Final = f"{self.groups}paused:"
         self.dead: Final = f"{self.prefix}dead:"
         self.replacements: Final = f"{self.prefix}next:"
+
+    @cached_property
+    def grouped(self) -> QueueKeys:
+        """The keys with the places and holds of groups."""
+        return QueueKeys(self._name, in_groups=True)
+
+    def of(self, place: JobPlace) -> QueueKeys:
+        """Return the keys among which this place is."""
+        return self.grouped if place.group else self
+
+    def line(self, group: str) -> str:
+        return f"{self.groups}line:{group}:"
+
+    def line_entry(self, place: JobPlace) -> str:
+        return f"{self.line(place.group)}{place.number:019}"
+
+    async def has_groups(self, kv: KV) -> bool:
+        return bool((await kv.list(self.groups, limit=1, keys_only=True)).entries)
 
     async def read_free(self, kv: KV) -> Window:
         """Read the first ready, delayed and parked places, and all running ones."""
@@ -198,9 +269,10 @@ class QueueKeys:
         self._list(reading, "later:", str(BEFORE_PARKED), _WINDOW)
         self._list(reading, str(BEFORE_PARKED), "later;", _WINDOW)
         self._list(reading, "running:", "running;", _RUNNING_PAGE)
+        reading.list(self.groups, limit=1, keys_only=True)
         result = await reading.list(self.replacements, limit=_WINDOW, keys_only=True).commit()
         ready, ready_holds, later, later_holds, parked, parked_holds, *rest = result.results
-        running, holds, replacements = rest
+        running, holds, groups, replacements = rest
         due = self._free(later, later_holds)
         free = self._free(ready, ready_holds) + due + self._free(running, holds)
         free += self._free(parked, parked_holds)
@@ -218,6 +290,7 @@ class QueueKeys:
             due if has_backlog else [],
             replaced,
             later_holds.entries + parked_holds.entries,
+            bool(groups.entries),
         )
 
     async def read_area(
@@ -232,9 +305,10 @@ class QueueKeys:
         """Move delayed jobs that are due to ready places. False if one of them has gone."""
         moving = kv.atomic().use_headroom()
         for place in due:
-            moving.check(f"{self.places}{place}", exists=True).delete(f"{self.places}{place}")
+            places = self.of(place).places
+            moving.check(f"{places}{place}", exists=True).delete(f"{places}{place}")
             # Without a copy of the job, its worker notices if only the record was deleted.
-            moving.put(f"{self.places}{place.ready}", None, type="json")
+            moving.put(f"{places}{place.ready}", None, type="json")
         return (await moving.otherwise().commit()).succeeded
 
     def _list(self, reading: Atomic, start: str, end: str, limit: int) -> Atomic:
@@ -257,14 +331,15 @@ class QueueKeys:
         """Add the places that have become free at a revision, and remove those that were taken."""
         taken = []
         for change in changes:
-            record, _, text = change.key.removeprefix(self.prefix).partition(":")
-            if record not in ("place", "hold"):
+            prefix = self.groups if change.key.startswith(self.groups) else self.prefix
+            record, _, text = change.key.removeprefix(prefix).partition(":")
+            if record not in ("place", "hold") or text.startswith("behind:"):
                 continue
             if text.partition(":")[0] not in _AREAS:  # No worker reads this key.
                 if change.kind == "put":
                     _logger.warning("%s", damaged(change.key))
             elif (record == "place") == (change.kind == "put"):
-                free[text] = JobPlace.of_key(change.key, f"{self.prefix}{record}:")
+                free[text] = JobPlace.of_key(change.key, f"{prefix}{record}:")
             else:
                 taken.append(text)
         for text in taken:

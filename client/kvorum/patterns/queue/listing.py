@@ -41,10 +41,10 @@ from kvorum.toolkit._inner import ENTRY_BYTES, paging, too_large
 T = TypeVar("T")
 
 _ROOT: Final = "queue:"
-_RECORDS: Final = ("dead:", "hold:", "job:", "next:", "place:")
+_RECORDS: Final = ("dead:", "group:paused:", "hold:", "job:", "next:", "place:")
 _NAME_WINDOW: Final = 20
 """The keys in one step of `queue_names`. A small queue then needs no round trip of its own."""
-_WAITING_AREAS: Final[tuple[Area, ...]] = ("running", "later", "ready")
+_WAITING_AREAS: Final[tuple[Area, ...]] = ("running", "later", "ready", "behind")
 _PLACE_WINDOW: Final = 500
 _MAX_PAGE_JOBS: Final = 1_000
 """One transaction reads the jobs of a page."""
@@ -62,7 +62,7 @@ _Death = tuple[int, str]
 async def queue_names(kv: KV, prefix: str = "") -> list[str]:
     """Return the sorted names of the queues that have jobs, and that begin with `prefix`.
 
-    A queue without jobs has no keys in the store. The prefix "NAME:" asks only for the queue NAME.
+    A queue with a paused group counts too. The prefix "NAME:" asks only for the queue NAME.
     The call needs up to one round trip for each queue, however many jobs it has.
 
     Raises:
@@ -161,6 +161,7 @@ class Listing(Generic[T]):
         deadline = Deadline.of(self._kv, timeout)
         while entry := await self._kv.get(queue.jobs + id, type="bytes", timeout=deadline.left()):
             place = JobRecord.read(entry).place
+            queue = self._keys.of(place)
             # Workers move a job without writing its record, but keep its time and its priority.
             running = f"running:{place.time}:{place.urgency}:"
             reading = self._kv.atomic().check(entry.key, revision=entry.revision)
@@ -208,9 +209,9 @@ class Listing(Generic[T]):
             case "waiting":
                 found = await self._waiting(limit + 1, _parse_cursor(cursor, *_WAITING_AREAS))
             case "delayed":
-                found = await self._held("later", limit + 1, cursor)
+                found = await self._delayed(limit + 1, _parse_cursor(cursor, "later", "behind"))
             case "running":
-                found = await self._held("running", limit + 1, cursor)
+                found = await self._held("running", limit + 1, _parse_cursor(cursor, "running"))
             case "dead":
                 found = await self._dead(limit + 1, cursor)
             case _:
@@ -280,11 +281,21 @@ class Listing(Generic[T]):
         return JobPage(tuple(jobs), None, tuple(damaged_keys))
 
     async def _waiting(self, limit: int, after: JobPlace | None) -> list[_Found]:
-        """Find the places without a hold."""
+        """Find the places without a hold: first those of plain jobs, and then those of groups."""
+        found: list[_Found] = []
+        if after is None or not after.group:
+            found, after = await self._free(self._keys, _WAITING_AREAS[:-1], limit, after), None
+        if len(found) < limit and await self._keys.has_groups(self._kv):
+            found += await self._free(self._keys.grouped, _WAITING_AREAS, limit - len(found), after)
+        return found
+
+    async def _free(
+        self, queue_keys: QueueKeys, areas: Sequence[Area], limit: int, after: JobPlace | None
+    ) -> list[_Found]:
         found: list[JobPlace] = []
-        for area in _WAITING_AREAS[_WAITING_AREAS.index(after.area) if after else 0 :]:
+        for area in areas[areas.index(after.area) if after else 0 :]:
             while len(found) < limit:
-                free, after = await self._keys.read_area(self._kv, area, _PLACE_WINDOW, after)
+                free, after = await queue_keys.read_area(self._kv, area, _PLACE_WINDOW, after)
                 found += free
                 if after is None:
                     break
@@ -296,13 +307,24 @@ class Listing(Generic[T]):
             after = None
         return [_Found(place.job, "waiting", place) for place in found[:limit]]
 
-    async def _held(self, area: Area, limit: int, cursor: str | None) -> list[_Found]:
-        prefix, after = self._keys.holds, _parse_cursor(cursor, area)
-        start = f"{prefix}{area}:" if after is None else f"{prefix}{after}\0"
-        page = await self._kv.list(start=start, end=f"{prefix}{area};", limit=limit, type="bytes")
-        state: JobState = "delayed" if area == "later" else "running"
-        places = [(JobPlace.of_key(hold.key, prefix), hold) for hold in page]
-        return [_Found(place.job, state, place, hold) for place, hold in places]
+    async def _delayed(self, limit: int, after: JobPlace | None) -> list[_Found]:
+        found: list[_Found] = []
+        if after is None or after.area == "later":
+            found, after = await self._held("later", limit, after), None
+        if len(found) < limit:
+            found += await self._held("behind", limit - len(found), after)
+        return found
+
+    async def _held(self, area: Area, limit: int, after: JobPlace | None) -> list[_Found]:
+        start = f"{area}:" if after is None else f"{after}\0"
+        prefixes, reading = (self._keys.holds, self._keys.grouped.holds), self._kv.atomic()
+        for prefix in prefixes:
+            reading.list(start=prefix + start, end=f"{prefix}{area};", limit=limit, type="bytes")
+        pages = zip(prefixes, (await reading.commit()).results, strict=True)
+        places = [(JobPlace.of_key(one.key, prefix), one) for prefix, page in pages for one in page]
+        places.sort(key=lambda found: str(found[0]))
+        state: JobState = "running" if area == "running" else "delayed"
+        return [_Found(place.job, state, place, hold) for place, hold in places[:limit]]
 
     async def _dead(self, limit: int, cursor: str | None) -> list[_Found]:
         prefix = self._keys.dead
@@ -326,6 +348,7 @@ class Listing(Generic[T]):
                 attempts=place.attempts,
                 errors=job.errors,
                 traceback=job.traceback,
+                group=place.group_name,
                 priority=-keys.parse_integer(place.urgency),
                 key=job.key if dead is None else key,
                 schedule=None if job.schedule is None else str(job.schedule),

@@ -23,18 +23,19 @@ from kvorum.kv import KV
 from kvorum.patterns.queue.consumer import Consumer
 from kvorum.patterns.queue.dead_jobs import OnJobs, delete_all, retry_all, revive
 from kvorum.patterns.queue.debouncing import supersede
+from kvorum.patterns.queue.groups import check_concurrency
 from kvorum.patterns.queue.job import Job, Outcome, job_of
 from kvorum.patterns.queue.layout import (
     Area,
     JobPlace,
     QueueKeys,
-    damaged,
     skipping_damage,
     urgency,
 )
 from kvorum.patterns.queue.listing import Listing, read_pages, text_in
 from kvorum.patterns.queue.records import (
     JobRecord,
+    check_group,
     check_key,
     delay_of,
     delete_job,
@@ -43,6 +44,7 @@ from kvorum.patterns.queue.records import (
     is_id,
     key_in_use,
     locate,
+    mark_changed,
     new_id,
     refuse_schedule,
     require_revision,
@@ -60,6 +62,7 @@ from kvorum.patterns.queue.running_job import is_caller
 from kvorum.patterns.queue.scheduled_jobs import ScheduledJobs
 from kvorum.patterns.queue.schedules import schedule_of
 from kvorum.patterns.queue.search import Search
+from kvorum.patterns.queue.statistics import read_statistics
 from kvorum.patterns.queue.worker.runners import Handler, runner_factory
 from kvorum.patterns.queue.worker.worker import Worker
 from kvorum.patterns.shared.arguments import Id, check_id, check_text, check_type, check_writes
@@ -95,7 +98,7 @@ class Queue(Generic[T]):
 
     `type` says how values are written. Jobs with a higher `priority` come first, and then the
     oldest ones. Several workers can change this order slightly. An int or a UUID as `name`, or as
-    the `key` of a job, means the same as its text.
+    the `key` or `group` of a job, means the same as its text.
     """
 
     @overload
@@ -118,8 +121,8 @@ class Queue(Generic[T]):
         other partitions and weaker reads."""
         self._name = name
         self._keys = QueueKeys(name)
-        self._search: Search | None = None
-        """The search for jobs of the event loop that has called `consume` most recently."""
+        self._searches: dict[int, Search] = {}
+        """For each `group_concurrency`, the search of the event loop that has last used it."""
         self._codec: Codec[T] = codec_of(kv.value_type if type is None else type)
         self._listing = Listing(self._kv, self._keys, self._codec)
 
@@ -131,6 +134,7 @@ class Queue(Generic[T]):
         at: datetime | None = None,
         priority: int = 0,
         key: Id | None = None,
+        group: Id | None = None,
         timeout: float | None = None,
     ) -> str:
         """Add a job, and return its ID.
@@ -141,8 +145,14 @@ class Queue(Generic[T]):
         If there is a job with the same `key` that is neither finished nor dead, nothing is added:
         the ID is that of the other job. But a running job that puts its own key passes the key on
         to the new job, unless it is a scheduled job.
+
+        The jobs of a `group` run one at a time, in the order of their commits. Groups take turns. A
+        delay or a priority never changes this order: it applies when the job is first in its group.
         """
-        return (await self._put(value, delay, at, priority, key, timeout=timeout))[0]
+        put_to = partial(
+            self.put_to, value=value, delay=delay, at=at, priority=priority, key=key, group=group
+        )
+        return (await self._put(put_to, timeout))[0]
 
     async def put_new(
         self,
@@ -152,28 +162,25 @@ class Queue(Generic[T]):
         delay: Duration | None = None,
         at: datetime | None = None,
         priority: int = 0,
+        group: Id | None = None,
         timeout: float | None = None,
     ) -> str | None:
         """Like `put`, but return None if nothing was added, because another job has the `key`."""
         key = check_id("key", key)
-        job, is_added = await self._put(value, delay, at, priority, key, timeout=timeout)
+        put_to = partial(
+            self.put_to, value=value, delay=delay, at=at, priority=priority, key=key, group=group
+        )
+        job, is_added = await self._put(put_to, timeout)
         return job if is_added else None
 
     async def _put(
-        self,
-        value: T,
-        delay: Duration | None,
-        at: datetime | None,
-        priority: int,
-        key: Id | None,
-        *,
-        timeout: float | None,
+        self, put_to: Callable[[Atomic], str], timeout: float | None
     ) -> tuple[str, bool]:
         """Return the ID of the job, and whether it was added."""
         deadline = Deadline.of(self._kv, timeout)
         while True:
             atomic = self._kv.atomic()
-            job = self.put_to(atomic, value, delay=delay, at=at, priority=priority, key=key)
+            job = put_to(atomic)
             try:
                 await atomic.commit(timeout=deadline.left())
             except UniqueViolation as error:
@@ -193,6 +200,7 @@ class Queue(Generic[T]):
         at: datetime | None = None,
         priority: int = 0,
         key: Id | None = None,
+        group: Id | None = None,
     ) -> str:
         """Add a job in a transaction, and return its ID. The parameters are those of `put`.
 
@@ -201,6 +209,8 @@ class Queue(Generic[T]):
         """
         check_partition_of_writes(self._kv, check_writes(atomic))
         job, wait = self._new_job(value, delay, at, priority, key)
+        if group is not None:
+            job = replace(job, place=replace(job.place, area="behind", group=check_group(group)))
         write_job(atomic, self._keys, job, delay=wait)
         return job.place.job
 
@@ -240,6 +250,22 @@ class Queue(Generic[T]):
                 await atomic.commit(timeout=deadline.left())
                 return job.place.job
             await deadline.back_off()
+
+    async def pause(self, group: Id, *, timeout: float | None = None) -> bool:
+        """Let workers take no job of this group until `resume`. False if it was paused already.
+
+        Running jobs go on, and new ones can be added. The group need not have any jobs.
+        """
+        key = self._keys.paused + check_group(group)
+        pausing = self._kv.atomic().check(key, exists=False).put(key, None, type="json")
+        return (await pausing.use_headroom().otherwise().commit(timeout=timeout)).succeeded
+
+    async def resume(self, group: Id, *, timeout: float | None = None) -> bool:
+        """Let the jobs of a paused group run again. False if it was not paused."""
+        key = self._keys.paused + (part := check_group(group))
+        mark_changed(resuming := self._kv.atomic().check(key, exists=True), self._keys, part)
+        resuming.delete(key).use_headroom()
+        return (await resuming.otherwise().commit(timeout=timeout)).succeeded
 
     async def schedule(
         self,
@@ -293,6 +319,7 @@ class Queue(Generic[T]):
         lease: Duration = 60,
         max_attempts: int | Callable[[T], int] = 10,
         backoff: Duration | Callable[[T], Duration] = 10,
+        group_concurrency: int = 1,
         stop: StopFlag | None = None,
     ) -> AsyncIterator[Job[T]]:
         """Take one job after the other, and wait for more. Use each with `async with`.
@@ -313,12 +340,16 @@ class Queue(Generic[T]):
         after that time. If the lease is lost, the block is cancelled, and the loop goes on. Errors
         that can pass, such as an unreachable store, do not end the loop.
 
+        `group_concurrency` jobs of a group may run at once, in all workers together. They begin in
+        order. Give all workers of a queue the same number.
+
         The loop ends when the event `stop` is set, also while it waits for a job.
         """
         check_stop(stop)
-        if self._search is None or self._search.loop is not asyncio.get_running_loop():
-            self._search = Search(self._kv, self._keys)
-        consumer = self._consumer(lease, max_attempts, backoff, self._search)
+        search = self._searches.get(check_concurrency(group_concurrency))
+        if search is None or search.loop is not asyncio.get_running_loop():
+            search = self._searches[group_concurrency] = self._new_search(group_concurrency)
+        consumer = self._consumer(lease, max_attempts, backoff, search)
         try:
             while stop is None or not stop.is_set():
                 attempt = await unless_stopped(consumer.take(stop=stop), stop)
@@ -337,6 +368,7 @@ class Queue(Generic[T]):
         *,
         also: Sequence[Queue[T]] = (),
         concurrency: int = 1,
+        group_concurrency: int = 1,
         processes: bool = False,
         initializer: Callable[[], object] | None = None,
         max_jobs_per_child: int | None = None,
@@ -360,6 +392,7 @@ class Queue(Generic[T]):
         Args:
             also: more queues of the same store. All queues take turns, and share `concurrency`.
             concurrency: how many jobs run at a time.
+            group_concurrency: how many jobs of a group run at a time, as in `consume`.
             processes: run the handler in child processes, which import it. It may then hold the
                 GIL or crash.
             initializer: each child process calls it before it imports the handler.
@@ -377,9 +410,14 @@ class Queue(Generic[T]):
         queues = [self, *check_type("also", also, (list, tuple), "a list of queues")]
         for queue in queues:
             check_type("each item of also", queue, Queue, "a Queue")
+        # A shared search would be blocked while the slots of this worker are full.
+        consumers = [
+            queue._consumer(lease, max_attempts, backoff, queue._new_search(group_concurrency))  # noqa: SLF001 - the same class
+            for queue in queues
+        ]
         worker = Worker(
             self._kv,
-            [queue._consumer(lease, max_attempts, backoff) for queue in queues],  # noqa: SLF001 - the same class
+            consumers,
             runner_factory(
                 handler, processes=processes, initializer=initializer, max_jobs=max_jobs_per_child
             ),
@@ -391,21 +429,20 @@ class Queue(Generic[T]):
         with stop_or_signals(stop) as flag:
             await worker.run(flag, until_empty=until_empty)
 
+    def _new_search(self, group_concurrency: int) -> Search:
+        return Search(self._kv, self._keys, check_concurrency(group_concurrency))
+
     def _consumer(
         self,
         lease: Duration,
         max_attempts: int | Callable[[T], int],
         backoff: Duration | Callable[[T], Duration],
-        search: Search | None = None,
+        search: Search,
     ) -> Consumer[T]:
-        """Create a consumer of this queue, with a new search unless one is given.
-
-        `run` needs its own search, because it would block a shared one while its slots are full.
-        """
         return Consumer(
             self._name,
             self._given_kv,
-            search or Search(self._kv, self._keys),
+            search,
             self._codec,
             lease=lease,
             max_attempts=max_attempts,
@@ -429,9 +466,14 @@ class Queue(Generic[T]):
                 return False
             require_revision(entry, revision)
             with suppress(Conflict):
-                if JobRecord.read(entry).schedule is not None:
+                if (record := JobRecord.read(entry)).schedule is not None:
                     return await ScheduledJobs(self._kv, self._keys, deadline).end(entry)
-                delete_job(deleting := self._kv.atomic(), self._keys, entry)
+                deleting, is_waiting = self._kv.atomic(), False
+                if record.place.group:
+                    found = await locate(self._kv, self._keys, entry, deadline.left())
+                    found.check(deleting, self._keys)
+                    is_waiting = found.place is not None
+                delete_job(deleting, self._keys, entry, is_waiting=is_waiting)
                 await deleting.commit(timeout=deadline.left())
                 return True
             await deadline.back_off()
@@ -511,6 +553,8 @@ class Queue(Generic[T]):
     ) -> bool:
         """Let workers take a dead job again. False if there is none with this ID.
 
+        A job of a group becomes the last one of that group.
+
         The job has its `key` again. If another job has this key by now, this raises
         `UniqueViolation`, and the job stays dead. `revision` works as in `delete`.
         """
@@ -563,6 +607,7 @@ class Queue(Generic[T]):
 
         Waiting jobs whose lease or delay has expired come first, and then the others by priority
         and age. Delayed and running jobs are ordered by `due_at`, and dead jobs by their IDs.
+        Waiting jobs of groups follow the plain ones. Jobs that wait for their group come last.
 
         With a `limit` or a `cursor` (None for the first page), the result is one page. It has
         `limit` jobs (100 by default), including the damaged ones, unless it is the last page.
@@ -587,51 +632,11 @@ class Queue(Generic[T]):
         return await read_pages(partial(self._listing.search_dead, text), limit, cursor)
 
     async def statistics(self) -> QueueStatistics:
-        """Count the jobs. The store looks at the keys of all of them."""
-        places, holds = self._keys.places, self._keys.holds
-        ready, later, delayed, taken, running = [
-            await self._count(prefix)
-            for prefix in (
-                f"{places}ready:",
-                f"{places}later:",
-                f"{holds}later:",
-                f"{places}running:",
-                f"{holds}running:",
-            )
-        ]
-        dead = await self._kv.list(self._keys.dead, limit=1, keys_only=True, count=True)
-        return QueueStatistics(
-            # Jobs can have moved between two counts.
-            waiting=ready + max(later - delayed, 0) + max(taken - running, 0),
-            delayed=delayed,
-            running=running,
-            dead=dead.count or 0,
-            oldest_seconds=await self._oldest_seconds(),
-            revision=dead.revision,
-        )
+        """Count the jobs, and find the largest and the paused groups.
 
-    async def _count(self, prefix: str) -> int:
-        return (await self._kv.list(prefix, limit=1, keys_only=True, count=True)).count or 0
-
-    async def _oldest_seconds(self) -> float:
-        """For how long the oldest waiting job of any priority could have been taken."""
-        free = (await self._keys.read_free(self._kv)).free
-        ready = f"{self._keys.places}ready"
-        start = f"{ready}:"
-        while True:  # The next character after a colon is a semicolon.
-            page = await self._kv.list(start=start, end=f"{ready};", limit=1, keys_only=True)
-            if not page.entries:
-                break
-            place = JobPlace.of_key(page.entries[0].key, self._keys.places)
-            free.append(place)
-            start = f"{ready}:{place.urgency};"
-        if not free or page.at is None:
-            return 0.0
-        oldest = min(free, key=lambda place: place.due)
-        try:
-            return max((page.at - keys.parse_time(oldest.due)).total_seconds(), 0.0)
-        except InvalidArgument:
-            raise damaged(f"{self._keys.places}{oldest}") from None
+        The store looks at the keys of all jobs.
+        """
+        return await read_statistics(self._kv, self._keys)
 
     def __repr__(self) -> str:
         return f"<Queue {self._keys.prefix}>"

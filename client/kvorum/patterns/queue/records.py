@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, Self
 
-from kvorum import limits
+from kvorum import keys, limits
 from kvorum.atomic import Atomic, SyncAtomic
 from kvorum.durations import Duration, to_milliseconds
 from kvorum.entry import Entry, IndexEntry
@@ -23,13 +23,15 @@ from kvorum.kv import KV
 from kvorum.patterns.queue.failures import Failure
 from kvorum.patterns.queue.layout import DAMAGE, JobPlace, QueueKeys, damaged
 from kvorum.patterns.queue.schedules import Cron, Every, Schedule
-from kvorum.patterns.shared.arguments import check_type
+from kvorum.patterns.shared.arguments import Id, check_id, check_type
 from kvorum.toolkit import Deadline
 from kvorum.transaction import Transaction
 
 _MAX_COPY_BYTES: Final = 3 * limits.KIB
 """The store remembers results up to `limits.MAX_REMEMBERED_RESULT_BYTES` for a call whose reply was
 lost. With its framing, a copy has to be smaller."""
+_MAX_GROUP_BYTES: Final = 128
+"""A place contains the escaped name, which can be three times as long."""
 _MAX_ERROR_CHARACTERS: Final = 500
 _NEVER_MS: Final = limits.MAX_TTL_MS
 """The interval of a cron job for versions that know no cron. Their workers keep such a job, but do
@@ -178,6 +180,18 @@ def check_key(key: object) -> str:
     return key
 
 
+def check_group(group: Id) -> str:
+    """Return the name of a group as a part of a key."""
+    name = check_id("group", group)
+    try:
+        size = len(name.encode())
+    except UnicodeEncodeError:
+        raise InvalidArgument("the name of a group cannot contain a lone surrogate") from None
+    if not 0 < size <= _MAX_GROUP_BYTES:
+        raise InvalidArgument(f"the name of a group has 1 to {_MAX_GROUP_BYTES} bytes, not {size}")
+    return keys.escape(name)
+
+
 def refuse_schedule(job: JobRecord) -> None:
     if job.schedule is not None:
         raise InvalidArgument(
@@ -252,18 +266,37 @@ def write_job(
     *,
     delay: timedelta | None = None,
 ) -> None:
-    """Write a job and its place."""
-    metadata = job.metadata()
+    """Write a job and its place. A new job of a group also joins the end of its line."""
+    metadata, queue_keys = job.metadata(), queue_keys.of(job.place)
+    if is_behind := job.place.area == "behind":
+        if not job.place.number:
+            atomic.append(queue_keys.line(job.place.group), str(job.place), type="json")
+        mark_changed(atomic, queue_keys, job.place.group)
     unique = None if job.key is None else [IndexEntry(queue_keys.index, job.key, unique=True)]
     record = queue_keys.jobs + job.place.job
     atomic.put(record, job.value, metadata=metadata, index_entries=unique, type="bytes")
     place = f"{queue_keys.places}{job.place}"
-    if len(job.value) + len(metadata) <= _MAX_COPY_BYTES:
+    if not is_behind and len(job.value) + len(metadata) <= _MAX_COPY_BYTES:
         atomic.put(place, job.value, metadata=metadata, type="bytes")
     else:
         atomic.put(place, None, type="json")
     if delay is not None:
         atomic.put(f"{queue_keys.holds}{job.place}", None, ttl=hold_ttl(delay), type="json")
+
+
+def mark_changed(
+    atomic: Atomic | SyncAtomic | Transaction, queue_keys: QueueKeys, group: str
+) -> None:
+    """Ask the workers to look at a group. Unlike a put, a transaction may repeat an append."""
+    atomic.append(f"{queue_keys.changed}{group}:")
+
+
+def leave_line(atomic: Atomic | SyncAtomic, queue_keys: QueueKeys, place: JobPlace) -> None:
+    """Let the group of a job go on without it. Workers delete an entry whose number is unknown."""
+    if place.number:
+        atomic.delete(queue_keys.line_entry(place))
+    if place.group:
+        mark_changed(atomic, queue_keys, place.group)
 
 
 def hold_ttl(delay: timedelta) -> timedelta:
@@ -290,9 +323,19 @@ def drop_key(atomic: Atomic, entry: Entry[bytes]) -> None:
     atomic.put(entry.key, entry.value, metadata=metadata, type="bytes")
 
 
-def delete_job(atomic: Atomic, queue_keys: QueueKeys, entry: Entry[bytes]) -> None:
-    """Delete a job and its place. If it is running, its worker deletes the place."""
+def delete_job(
+    atomic: Atomic, queue_keys: QueueKeys, entry: Entry[bytes], *, is_waiting: bool = True
+) -> None:
+    """Delete a job and its place. If it is running, its worker deletes the place.
+
+    For a job of a group, the transaction must check `is_waiting` with `Located.check`.
+    """
     place = JobRecord.read(entry).place
+    queue_keys = queue_keys.of(place)
+    if is_waiting:
+        leave_line(atomic, queue_keys, place)
+    elif place.number:  # The entry holds up the group until the worker deletes it.
+        atomic.put(queue_keys.line_entry(place), None, type="json")
     atomic.check(entry.key, revision=entry.revision).delete(entry.key)
     for key in (
         f"{queue_keys.places}{place}",
@@ -323,7 +366,7 @@ class Located:
         revision = 0 if self.replacement is None else self.replacement.revision
         atomic.check(queue_keys.replacements + written.job, revision=revision)
         for place in (written, written.ready):
-            atomic.check(f"{queue_keys.places}{place}", exists=place == self.place)
+            atomic.check(f"{queue_keys.of(place).places}{place}", exists=place == self.place)
 
 
 async def locate(
@@ -331,6 +374,7 @@ async def locate(
 ) -> Located:
     """Find where a job currently is. Raise `Conflict` if its record has changed."""
     written = JobRecord.read(entry).place
+    queue_keys = queue_keys.of(written)
     reading = kv.atomic().check(entry.key, revision=entry.revision)
     reading.get(queue_keys.replacements + written.job, type="bytes")
     for place in (written, written.ready):

@@ -14,6 +14,7 @@ import heapq
 import logging
 import math
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from datetime import datetime
 from random import SystemRandom
 from typing import Final
@@ -22,6 +23,7 @@ from kvorum.errors import Compacted, DecodeError, KvorumError, QuotaExceeded
 from kvorum.kv import KV
 from kvorum.patterns.queue.damage import bury_place
 from kvorum.patterns.queue.delays import Delays
+from kvorum.patterns.queue.groups import Groups
 from kvorum.patterns.queue.layout import JobPlace, QueueKeys, Window
 from kvorum.patterns.queue.scheduled_jobs import ScheduledJobs
 from kvorum.patterns.queue.slots import Slots
@@ -44,6 +46,8 @@ _MAX_MOVES: Final = 1_000
 """How often a worker moves delayed jobs before it takes one, even if more of them become due."""
 _MAX_FAILED_MOVES: Final = 10
 """After so many conflicts, a worker leaves the moving to its rivals."""
+_MAX_ADVANCES: Final = 3
+"""After so many batches of changed groups, a worker that watches reads the places again."""
 _MAX_RIVALS: Final = 64
 _MAX_PAUSE_SECONDS: Final = 0.2
 
@@ -51,10 +55,11 @@ _MAX_PAUSE_SECONDS: Final = 0.2
 class Search:
     """Finds jobs for the workers of one event loop."""
 
-    def __init__(self, kv: KV, queue_keys: QueueKeys) -> None:
+    def __init__(self, kv: KV, queue_keys: QueueKeys, group_concurrency: int = 1) -> None:
         self.loop: Final = asyncio.get_running_loop()
         self._kv = kv
         self._keys = queue_keys
+        self._groups = Groups(kv, queue_keys, group_concurrency)
         self._free: dict[str, JobPlace] = {}
         """The places that are probably free."""
         self._revision = 0
@@ -98,7 +103,8 @@ class Search:
                 self._own.add(origin := str(place))
                 try:
                     check_open(self._kv)
-                    taken = await TakenJob.take(self._kv, self._keys, place, seconds)
+                    several = self._groups.concurrency
+                    taken = await TakenJob.take(self._kv, self._keys, place, seconds, several)
                 except QuotaExceeded as error:
                     if not place.is_parked:
                         raise
@@ -151,7 +157,8 @@ class Search:
 
     async def is_empty(self) -> bool:
         """Whether no job can be taken now."""
-        return all(map(self._waits_for_space, (await self._read_free()).free))
+        window = await self._read_free()
+        return not window.has_changed_groups and all(map(self._waits_for_space, window.free))
 
     async def _next(self, slots: Slots) -> tuple[JobPlace, int]:
         """Wait for a slot and a place that is probably free.
@@ -199,7 +206,7 @@ class Search:
         self._free, self._revision = window.first(), window.revision
         self._read_at = self.loop.time()
         self._drop_unavailable()
-        if not self._free:
+        if not self._free and not window.has_changed_groups:
             self._rivals = max(self._rivals // 2, 1)  # They may have ended.
             self._watch = self._kv.watch(self._keys.prefix, since=self._revision, keys_only=True)
             self._changes = self._watch.revisions()
@@ -254,7 +261,12 @@ class Search:
     async def _read_free(self) -> Window:
         while True:
             try:
-                return await self._keys.read_free(self._kv)
+                window = await self._keys.read_free(self._kv)
+                if not window.has_groups:
+                    return window
+                is_settled = await self._groups.advance()
+                window = window.joined(await self._keys.grouped.read_free(self._kv))
+                return replace(window, has_changed_groups=not is_settled)
             except DecodeError as error:
                 await bury_place(self._kv, self._keys, error)
 
@@ -276,6 +288,10 @@ class Search:
                 self._delays.apply(heard)
                 self._watched_until = heard.at
                 self._drop_unavailable()
+                if self._groups.are_changed(heard) and not await self._advance_groups():
+                    self._stop_watching()
+                if self._changes is not changes:
+                    return
             except TimeoutError:
                 if not waiting.expired():
                     raise
@@ -291,6 +307,13 @@ class Search:
                 raise
             if is_found and not self._free:
                 return
+
+    async def _advance_groups(self) -> bool:
+        """Admit jobs, whose places the watch then reports. False if changed groups remain."""
+        for _ in range(_MAX_ADVANCES):
+            if await self._groups.advance():
+                return True
+        return False
 
     def _stop_watching(self) -> None:
         watch, self._watch, self._changes, self._watched_until = self._watch, None, None, None

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
+from functools import partial
 from typing import Final, Self
 
 from kvorum import keys
@@ -31,7 +32,7 @@ from kvorum.patterns.queue.failures import Failure
 from kvorum.patterns.queue.full_store import refusal_of
 from kvorum.patterns.queue.job_lease import JobLease
 from kvorum.patterns.queue.layout import DAMAGE, JobPlace, QueueKeys, damaged
-from kvorum.patterns.queue.records import JobRecord, hold_ttl, write_job
+from kvorum.patterns.queue.records import JobRecord, hold_ttl, leave_line, mark_changed, write_job
 from kvorum.patterns.queue.scheduled_jobs import ScheduledJobs
 from kvorum.patterns.shared.leases import AtomicT
 from kvorum.patterns.shared.releasing import NO_ANSWER, give_back
@@ -51,6 +52,8 @@ FULL_RETRY_SECONDS: Final = 1.0
 _LATE: Final = timedelta(seconds=1)
 _POSTPONEMENT: Final = timedelta(seconds=10)
 """After this time, workers try again to take a job whose schedule one of them could not follow."""
+_CHECK_OF_PAUSE: Final = 2
+"""The position of this check in the transaction that takes a job."""
 _RELEASE_SECONDS: Final = 2.0
 """How long a worker that ends waits for the store. Without an answer, the hold expires."""
 
@@ -91,18 +94,34 @@ class TakenJob:
 
     @classmethod
     async def take(
-        cls, kv: KV, queue_keys: QueueKeys, place: JobPlace, seconds: float
+        cls,
+        kv: KV,
+        queue_keys: QueueKeys,
+        place: JobPlace,
+        seconds: float,
+        group_concurrency: int = 1,
     ) -> Self | None:
-        """Take the job at this place; None if it is not there any more, or held."""
+        """Take the job at this place; None if it is not there any more, held or paused."""
+        queue_keys = queue_keys.of(place)
         origin = f"{queue_keys.places}{place}"
         lease = JobLease(kv, queue_keys, place.running, seconds)
-        taking = kv.atomic().check(origin, exists=True)
-        taking.check(f"{queue_keys.holds}{place}", exists=False)
-        taking.get_and_delete(origin, type="bytes")
-        lease.enter(taking if place.is_parked else taking.use_headroom())
+
+        async def move(*, is_paused: bool) -> AtomicResult:
+            taking = kv.atomic().check(origin, exists=True)
+            taking.check(f"{queue_keys.holds}{place}", exists=False)
+            taking.get_and_delete(origin, type="bytes")
+            lease.enter(taking if place.is_parked else taking.use_headroom())
+            if place.group:
+                taking.check(queue_keys.paused + place.group, exists=is_paused)
+                if group_concurrency > 1:
+                    mark_changed(taking, queue_keys, place.group)
+            return await taking.otherwise().commit()
+
         result = None
         try:
-            result = await taking.otherwise().commit()
+            result = await move(is_paused=False)
+            if is_paused := result.failed_check == _CHECK_OF_PAUSE:
+                result = await move(is_paused=True)
             if not result.succeeded:
                 return None
             entry: Entry[bytes] | None = result.results[0]
@@ -123,12 +142,17 @@ class TakenJob:
             await _release(kv, queue_keys, place, lease)
             return None
         taken = cls(kv, queue_keys, place, lease=lease, job=job, at=result.at)
+        if is_paused:
+            await taken._step_back()
+            return None
         taken.refusal = refusal
         try:
             return taken if await taken._can_begin(replacement, is_early=is_early) else None
         except (*DAMAGE, UniqueViolation) as cause:
             error = damaged(entry.key, f"its next run cannot be planned: {cause}")
-            await bury_record(lease.leave(kv.atomic()), queue_keys, entry, place.job, error)
+            await bury_record(
+                _dropping(kv, queue_keys, place, lease), queue_keys, entry, place.job, error
+            )
             return None
 
     async def _can_begin(self, replacement: Entry[bytes] | None, *, is_early: bool) -> bool:
@@ -217,13 +241,19 @@ class TakenJob:
         return await self._end_with_delay(job, due, attempts)
 
     async def _end_with_delay(self, job: JobRecord, due: datetime, attempts: int) -> bool:
+        return await self._end_with_job(
+            job, lambda kept, atomic: self._delay(atomic, kept, due, attempts)
+        )
+
+    async def _end_with_job(
+        self, job: JobRecord, write: Callable[[JobRecord, Atomic], None]
+    ) -> bool:
         try:
-            return await self._end(lambda atomic: self._delay(atomic, job, due, attempts))
+            return await self._end(partial(write, job))
         except UniqueViolation:  # The job has passed its key to a newer one.
             if job.schedule is not None:
                 raise
-            job = replace(job, key=None)
-            return await self._end(lambda atomic: self._delay(atomic, job, due, attempts))
+            return await self._end(partial(write, replace(job, key=None)))
 
     async def bury(self, failure: Failure) -> bool:
         """Move the job to the dead ones. False if another worker has taken it.
@@ -236,6 +266,16 @@ class TakenJob:
         """Let the job wait again before it has begun. This attempt does not count."""
         job, due = replace(job, first_due=job.due), self._now() + pause
         await self._end_with_delay(job, due, self._place.attempts)
+
+    async def _step_back(self) -> None:
+        """Let a job of a paused group wait where it hides no others. It keeps its turn."""
+        behind = replace(self._place, area="behind", time=self._place.due)
+
+        def write(job: JobRecord, atomic: Atomic) -> None:
+            atomic.check(self.record_key, exists=True)
+            write_job(atomic, self._keys, job)
+
+        await self._end_with_job(replace(self.job, place=behind, first_due=self.job.due), write)
 
     def _next_run(self, after: datetime) -> datetime | None:
         """Return the time of the next run, or None if the job has no schedule."""
@@ -254,6 +294,7 @@ class TakenJob:
         due = self._next_run(self.began if has_failed or self.attempt > 1 else self._now())
         if due is None:
             atomic.delete(self.record_key)
+            leave_line(atomic, self._keys, self._place)
         else:
             job = replace(self.job.without_refusals(), errors=(), traceback=None, first_due=None)
             self._delay(atomic, job, due, 0)
@@ -262,10 +303,11 @@ class TakenJob:
         job, key = self._place.job, self.job.key
         if self.job.schedule is None:
             atomic.check(self._keys.jobs + job, exists=True)
+            leave_line(atomic, self._keys, self._place)
         else:
             job, key = self.job.run_id, None
             self._write_done(atomic, has_failed=True)
-        place = replace(self._place, time=self._place.due, attempts=self.attempt, job=job)
+        place = replace(self._place, time=self._place.due, attempts=self.attempt, job=job, number=0)
         dead = replace(self.job.after(failure), place=place, key=None, schedule=None)
         dead = replace(dead, first_due=self.job.due, follows=None)
         atomic.put(self._keys.jobs + job, dead.value, metadata=dead.metadata(), type="bytes")
@@ -292,7 +334,7 @@ class TakenJob:
         """Remove the job from its running place, and write its outcome."""
         result = await self._leave(write)
         if result.failed_check:  # The job was deleted.
-            result = await self._leave(lambda _: None)
+            result = await self._leave(lambda atomic: leave_line(atomic, self._keys, self._place))
         elif result.succeeded:
             await self.tidy_up()
         return result.succeeded
@@ -361,7 +403,7 @@ async def _read_job(
     if entry is None:
         if place.area != "running":  # `Queue.delete` leaves only a running place behind.
             _logger.warning("%r is dropped, because it has no job", f"{queue_keys.places}{place}")
-        await lease.leave(kv.atomic()).otherwise().commit()
+        await _dropping(kv, queue_keys, place, lease).otherwise().commit()
         return None
     try:
         return JobRecord.read(entry)
@@ -371,8 +413,16 @@ async def _read_job(
             job = JobRecord.read(record)
             _logger.warning("the copy of a job is ignored, because %s", error)
             return job
-        await bury_record(lease.leave(kv.atomic()), queue_keys, record, place.job, error)
+        await bury_record(
+            _dropping(kv, queue_keys, place, lease), queue_keys, record, place.job, error
+        )
         return None
+
+
+def _dropping(kv: KV, queue_keys: QueueKeys, place: JobPlace, lease: JobLease) -> Atomic:
+    """Begin the transaction that ends the lease of a job which cannot run."""
+    leave_line(atomic := lease.leave(kv.atomic()), queue_keys, place)
+    return atomic
 
 
 async def _release(kv: KV, queue_keys: QueueKeys, place: JobPlace, lease: JobLease) -> None:

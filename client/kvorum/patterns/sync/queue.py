@@ -20,6 +20,7 @@ from kvorum.patterns.queue import (
     BlockingJob,
     DeadJob,
     FinalError,
+    GroupStatistics,
     JobInfo,
     JobPage,
     JobState,
@@ -40,6 +41,7 @@ __all__ = [
     "BlockingJob",
     "DeadJob",
     "FinalError",
+    "GroupStatistics",
     "Job",
     "JobInfo",
     "JobPage",
@@ -75,6 +77,11 @@ class Job(Generic[T]):
     def run_id(self) -> str:
         """The ID that all attempts of a run share. It equals `id` unless the job is scheduled."""
         return self._inner.run_id
+
+    @property
+    def group(self) -> str | None:
+        """The group that was given to `Queue.put`, as text."""
+        return self._inner.group
 
     @property
     def due_at(self) -> datetime:
@@ -148,7 +155,7 @@ class Queue(Generic[T]):
 
     `type` says how values are written. Jobs with a higher `priority` come first, and then the
     oldest ones. Several workers can change this order slightly. An int or a UUID as `name`, or as
-    the `key` of a job, means the same as its text.
+    the `key` or `group` of a job, means the same as its text.
     """
 
     @overload
@@ -178,6 +185,7 @@ class Queue(Generic[T]):
         at: datetime | None = None,
         priority: int = 0,
         key: Id | None = None,
+        group: Id | None = None,
         timeout: float | None = None,
     ) -> str:
         """Add a job, and return its ID.
@@ -188,10 +196,13 @@ class Queue(Generic[T]):
         If there is a job with the same `key` that is neither finished nor dead, nothing is added:
         the ID is that of the other job. But a running job that puts its own key passes the key on
         to the new job, unless it is a scheduled job.
+
+        The jobs of a `group` run one at a time, in the order of their commits. Groups take turns. A
+        delay or a priority never changes this order: it applies when the job is first in its group.
         """
         return self._kv.run(
             lambda _: self._inner.put(
-                value, delay=delay, at=at, priority=priority, key=key, timeout=timeout
+                value, delay=delay, at=at, priority=priority, key=key, group=group, timeout=timeout
             ),
             start_here=True,
         )
@@ -204,12 +215,13 @@ class Queue(Generic[T]):
         delay: Duration | None = None,
         at: datetime | None = None,
         priority: int = 0,
+        group: Id | None = None,
         timeout: float | None = None,
     ) -> str | None:
         """Like `put`, but return None if nothing was added, because another job has the `key`."""
         return self._kv.run(
             lambda _: self._inner.put_new(
-                value, key=key, delay=delay, at=at, priority=priority, timeout=timeout
+                value, key=key, delay=delay, at=at, priority=priority, group=group, timeout=timeout
             ),
             start_here=True,
         )
@@ -223,6 +235,7 @@ class Queue(Generic[T]):
         at: datetime | None = None,
         priority: int = 0,
         key: Id | None = None,
+        group: Id | None = None,
     ) -> str:
         """Add a job in a transaction, and return its ID. The parameters are those of `put`.
 
@@ -230,7 +243,7 @@ class Queue(Generic[T]):
         it finishes this job (`Job.finish`).
         """
         return self._inner.put_to(
-            threads.same(atomic), value, delay=delay, at=at, priority=priority, key=key
+            threads.same(atomic), value, delay=delay, at=at, priority=priority, key=key, group=group
         )
 
     def debounce(
@@ -249,6 +262,17 @@ class Queue(Generic[T]):
             ),
             start_here=True,
         )
+
+    def pause(self, group: Id, *, timeout: float | None = None) -> bool:
+        """Let workers take no job of this group until `resume`. False if it was paused already.
+
+        Running jobs go on, and new ones can be added. The group need not have any jobs.
+        """
+        return self._kv.run(lambda _: self._inner.pause(group, timeout=timeout), start_here=True)
+
+    def resume(self, group: Id, *, timeout: float | None = None) -> bool:
+        """Let the jobs of a paused group run again. False if it was not paused."""
+        return self._kv.run(lambda _: self._inner.resume(group, timeout=timeout), start_here=True)
 
     def schedule(
         self,
@@ -295,6 +319,7 @@ class Queue(Generic[T]):
         lease: Duration = 60,
         max_attempts: int | Callable[[T], int] = 10,
         backoff: Duration | Callable[[T], Duration] = 10,
+        group_concurrency: int = 1,
         stop: StopFlag | None = None,
     ) -> Iterator[Job[T]]:
         """Take one job after the other, and wait for more. Use each with `with`.
@@ -315,11 +340,20 @@ class Queue(Generic[T]):
         after that time. If the lease is lost, the block is cancelled, and the loop goes on. Errors
         that can pass, such as an unreachable store, do not end the loop.
 
+        `group_concurrency` jobs of a group may run at once, in all workers together. They begin in
+        order. Give all workers of a queue the same number.
+
         The loop ends when the event `stop` is set, also while it waits for a job.
         """
         return toolkit.iterate(
             self._kv,
-            self._inner.consume(lease=lease, max_attempts=max_attempts, backoff=backoff, stop=stop),
+            self._inner.consume(
+                lease=lease,
+                max_attempts=max_attempts,
+                backoff=backoff,
+                group_concurrency=group_concurrency,
+                stop=stop,
+            ),
             Job,
         )
 
@@ -329,6 +363,7 @@ class Queue(Generic[T]):
         *,
         also: Sequence[Queue[T]] = (),
         concurrency: int = 1,
+        group_concurrency: int = 1,
         processes: bool = False,
         initializer: Callable[[], object] | None = None,
         max_jobs_per_child: int | None = None,
@@ -352,6 +387,7 @@ class Queue(Generic[T]):
         Args:
             also: more queues of the same store. All queues take turns, and share `concurrency`.
             concurrency: how many jobs run at a time.
+            group_concurrency: how many jobs of a group run at a time, as in `consume`.
             processes: run the handler in child processes, which import it. It may then hold the
                 GIL or crash.
             initializer: each child process calls it before it imports the handler.
@@ -371,6 +407,7 @@ class Queue(Generic[T]):
                     handler,
                     also=toolkit.unwrap(also),
                     concurrency=concurrency,
+                    group_concurrency=group_concurrency,
                     processes=processes,
                     initializer=initializer,
                     max_jobs_per_child=max_jobs_per_child,
@@ -424,6 +461,8 @@ class Queue(Generic[T]):
     def retry(self, id: str, *, revision: int | None = None, timeout: float | None = None) -> bool:
         """Let workers take a dead job again. False if there is none with this ID.
 
+        A job of a group becomes the last one of that group.
+
         The job has its `key` again. If another job has this key by now, this raises
         `UniqueViolation`, and the job stays dead. `revision` works as in `delete`.
         """
@@ -470,6 +509,7 @@ class Queue(Generic[T]):
 
         Waiting jobs whose lease or delay has expired come first, and then the others by priority
         and age. Delayed and running jobs are ordered by `due_at`, and dead jobs by their IDs.
+        Waiting jobs of groups follow the plain ones. Jobs that wait for their group come last.
 
         With a `limit` or a `cursor` (None for the first page), the result is one page. It has
         `limit` jobs (100 by default), including the damaged ones, unless it is the last page.
@@ -498,7 +538,10 @@ class Queue(Generic[T]):
         )
 
     def statistics(self) -> QueueStatistics:
-        """Count the jobs. The store looks at the keys of all of them."""
+        """Count the jobs, and find the largest and the paused groups.
+
+        The store looks at the keys of all jobs.
+        """
         return self._kv.run(lambda _: self._inner.statistics(), start_here=True)
 
     def __repr__(self) -> str:
@@ -508,7 +551,7 @@ class Queue(Generic[T]):
 def queue_names(kv: SyncKV, prefix: str = "") -> list[str]:
     """Return the sorted names of the queues that have jobs, and that begin with `prefix`.
 
-    A queue without jobs has no keys in the store. The prefix "NAME:" asks only for the queue NAME.
+    A queue with a paused group counts too. The prefix "NAME:" asks only for the queue NAME.
     The call needs up to one round trip for each queue, however many jobs it has.
 
     Raises:

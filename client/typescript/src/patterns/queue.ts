@@ -1,17 +1,24 @@
 // Adds jobs to the queues whose workers run in Python, and cancels them.
+// docs/patterns/protocol.md has the keys.
 import { randomBytes } from "node:crypto";
 import { CALL, type CallOptions, checkClient, checkText, integer } from "../arguments.js";
 import { nonNegative, type OptionsOf, options, required, type Rest } from "../arguments.js";
 import { wrongType } from "../arguments.js";
 import { type Change, include } from "../change.js";
 import type { Kvorum } from "../client.js";
-import { fromJson, toJson, utf8 } from "../encoding.js";
+import { escapePart, fromJson, toJson, utf8 } from "../encoding.js";
 import { hasReason } from "../errors.js";
 import { typeOf } from "../json.js";
 import { indexValue } from "./index-values.js";
 
 const checkKey = (key: string) => {
   if (!utf8(key).length) throw new RangeError("the key of a job cannot be empty");
+};
+const MAX_GROUP_BYTES = 128;
+const checkGroup = (group: string) => {
+  const { length } = utf8(checkText(group, "a group"));
+  if (!length || length > MAX_GROUP_BYTES)
+    throw new RangeError(`the name of a group has 1 to ${MAX_GROUP_BYTES} bytes, not ${length}`);
 };
 const JOB = options({
   /** No worker takes the job before this delay is over, by the clock of the cluster. */
@@ -25,6 +32,8 @@ const JOB = options({
   priority: integer,
   /** At most one job with this key is in the queue, not counting dead ones. */
   key: checkKey,
+  /** The jobs of a group run one at a time, in the order of their commits. Groups take turns. */
+  group: checkGroup,
 });
 const PUT = options({ ...JOB.fields, ...CALL.fields });
 const PUT_NEW = options({ ...PUT.fields, key: required(checkKey) });
@@ -46,6 +55,7 @@ const NO_JOB: Superseding[] = [{}];
 
 /** The place of a job up to this size has a copy of it, which saves its worker a round trip. */
 const MAX_COPY_BYTES = 3 << 10;
+const HEADROOM = { useHeadroom: true };
 const NULL = toJson(null);
 let lastMicroseconds = 0;
 
@@ -128,6 +138,34 @@ export class Queue<T = unknown> {
     return id;
   }
 
+  /** Lets workers take no job of this group until `resume`. False if it was paused already. */
+  async pause(group: string, ...rest: Rest<CallOptions>): Promise<boolean> {
+    const key = this.pausedKey(group);
+    const change = {
+      checks: [{ key, exists: false }],
+      operations: [{ put: { key, value: NULL } }],
+    };
+    return (await this.kv.within(...rest).txn(change, HEADROOM)).failedCheck === undefined;
+  }
+
+  /** Lets the jobs of a paused group run again. False if it was not paused. */
+  async resume(group: string, ...rest: Rest<CallOptions>): Promise<boolean> {
+    const key = this.pausedKey(group);
+    const operations = [{ delete: { key } }, this.markingChanged(escapePart(group))];
+    const change = { checks: [{ key, exists: true }], operations };
+    return (await this.kv.within(...rest).txn(change, HEADROOM)).failedCheck === undefined;
+  }
+
+  private pausedKey(group: string): Buffer {
+    checkGroup(group);
+    return this.key(`group:paused:${escapePart(group)}`);
+  }
+
+  /** Asks the workers to look at a group. Its name is escaped. */
+  private markingChanged(group: string) {
+    return { append: { prefix: this.key(`group:changed:${group}:`), values: [] } };
+  }
+
   /** Deletes a job unless a worker has taken it, or it is dead. True means that it will not run. */
   async cancel(job: string | { key: string }, ...rest: Rest<CallOptions>): Promise<boolean> {
     const kv = this.kv.within(...rest);
@@ -148,9 +186,17 @@ export class Queue<T = unknown> {
     if (notes.every_ms) throw new RangeError("the job has a schedule: unschedule it in Python");
     // A worker can move a delayed job to a ready place. It does not change the record for this.
     const moved = notes.place.replace(/^later:(.*?):(.*?):/, "ready:$2:$1:");
-    const places = [...new Set([notes.place, moved])].map((place) => this.key(`place:${place}`));
-    const all = [record.key, ...places, this.key(`hold:${notes.place}`)];
-    const operations = all.map((key) => ({ delete: { key } }));
+    const { group, number } = positionOf(notes.place);
+    const below = group ? "group:" : "";
+    const places = [...new Set([notes.place, moved])].map((one) =>
+      this.key(`${below}place:${one}`),
+    );
+    const all = [record.key, ...places, this.key(`${below}hold:${notes.place}`)];
+    if (number !== "0") all.push(this.key(`group:line:${group}:${number.padStart(19, "0")}`));
+    const operations = [
+      ...all.map((key) => ({ delete: { key } })),
+      ...(group ? [this.markingChanged(group)] : []),
+    ];
     const unchanged = { key: record.key, revision: record.revision };
     const deleting = places.map((key) => ({
       checks: [unchanged, { key, exists: true }],
@@ -169,7 +215,11 @@ export class Queue<T = unknown> {
     throw new RangeError("the text is not the ID of a job: for the key of a job, pass { key }");
   }
 
-  private adding(value: T, { delayMs, at, priority = 0, key }: JobOptions, follows?: string) {
+  private adding(
+    value: T,
+    { delayMs, at, priority = 0, key, group }: JobOptions,
+    follows?: string,
+  ) {
     if (at && delayMs !== undefined) throw new TypeError("give either delayMs or at");
     const [id, now] = [randomBytes(8).toString("hex"), Date.now()];
     const waitMs = at ? Math.max(+at - now, 0) : (delayMs ?? 0);
@@ -177,21 +227,38 @@ export class Queue<T = unknown> {
       timeOf(at && waitMs ? +at * 1000 : distinct(now) + waitMs * 1000),
       `${indexValue(-priority)}`.slice(2),
     ];
-    const place = `${waitMs ? `later:${time}:${urgency}` : `ready:${urgency}:${time}`}:0:${id}`;
+    const [part, below] = group ? [escapePart(group), "group:"] : ["", ""];
+    const plain = waitMs ? `later:${time}:${urgency}` : `ready:${urgency}:${time}`;
+    const place = `${group ? `behind:${part}:${time}:${urgency}:0` : plain}:0:${id}`;
     const job = { value: toJson(value), metadata: toJson({ place, key, follows }) };
     const indexEntries = key ? [{ index: this.index, value: utf8(key), unique: true }] : [];
-    const copy = job.value.length + job.metadata.length <= MAX_COPY_BYTES ? job : { value: NULL };
+    const hasCopy = !group && job.value.length + job.metadata.length <= MAX_COPY_BYTES;
     const puts = [
       { key: this.key(`job:${id}`), ...job, indexEntries },
-      { key: this.key(`place:${place}`), ...copy },
-      ...(waitMs ? [{ key: this.key(`hold:${place}`), value: NULL, ttlMs: BigInt(waitMs) }] : []),
+      { key: this.key(`${below}place:${place}`), ...(hasCopy ? job : { value: NULL }) },
+      ...(waitMs
+        ? [{ key: this.key(`${below}hold:${place}`), value: NULL, ttlMs: BigInt(waitMs) }]
+        : []),
     ];
-    return { id, operations: puts.map((put) => ({ put })) };
+    const joining = group
+      ? [
+          { append: { prefix: this.key(`group:line:${part}:`), values: [toJson(place)] } },
+          this.markingChanged(part),
+        ]
+      : [];
+    return { id, operations: [...puts.map((put) => ({ put })), ...joining] };
   }
 
   private key(rest: string): Buffer {
     return utf8(this.prefix + rest);
   }
+}
+
+/** The escaped group of a place, and the number of its entry in the line of that group. */
+function positionOf(place: string): { group?: string; number: string } {
+  const parts = place.split(":");
+  if (parts.length < 7) return { number: "0" };
+  return { group: parts[parts[0] === "behind" ? 1 : 4], number: parts[5] };
 }
 
 /** The time orders the jobs, so those of one millisecond get increasing microseconds. */

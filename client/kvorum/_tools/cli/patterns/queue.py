@@ -58,6 +58,7 @@ QueueArgument = Annotated[
         help="The name of the queue.", autocompletion=completion.from_store(_find_queues)
     ),
 ]
+GroupArgument = Annotated[str, typer.Argument(help="The name of the group.")]
 JobsArgument = Annotated[
     list[str] | None,
     typer.Argument(
@@ -129,8 +130,8 @@ def status(
 ) -> None:
     """Show a queue and its first jobs, or one job.
 
-    The lists contain running jobs with their workers, waiting jobs, and delayed jobs. The exit
-    status is 1 if there is no job with the ID.
+    The lists contain the largest and the paused groups, running jobs with their workers, waiting
+    jobs, and delayed jobs. The exit status is 1 if there is no job with the ID.
     """
 
     async def show_job(place: Place, id: str) -> None:
@@ -156,6 +157,7 @@ def status(
             print_json({**view.describe_queue(place, counts), "jobs": jobs})
         else:
             view.print_queues([(place, counts)])
+            view.print_groups(counts, limit)
             for state in states:
                 rows = [view.row(job) async for job in _jobs(partial(queue.jobs, state), limit)]
                 view.print_section(state, rows, getattr(counts, state))
@@ -194,6 +196,9 @@ def put(
     key: Annotated[
         str | None, typer.Option(help="Add nothing if a job has this key, and print its ID.")
     ] = None,
+    group: Annotated[
+        str | None, typer.Option(help="Run the job after the earlier ones of this group.")
+    ] = None,
     foreign: ForeignOption = False,
     as_json: JsonOption = False,
     target: TargetOption = None,
@@ -214,7 +219,7 @@ def put(
         if not foreign:
             await require_own_keys(kv, "queue", name)
         similar = None if await _has_jobs(kv, name) else await _similar(kv, name, cutoff=0.8)
-        job = await queue.put(data, delay=delay, at=at, priority=priority, key=key)
+        job = await queue.put(data, delay=delay, at=at, priority=priority, key=key, group=group)
         if as_json:
             print_json({"id": job})
         else:
@@ -365,6 +370,49 @@ def cancel(
         namespace=namespace,
         timeout=timeout,
     )
+
+
+@app.command()
+def pause(
+    name: QueueArgument,
+    group: GroupArgument,
+    *,
+    target: TargetOption = None,
+    namespace: NamespaceOption = None,
+    timeout: TimeoutOption = limits.DEFAULT_TIMEOUT_SECONDS,
+) -> None:
+    """Let workers take no job of a group. Its running jobs go on."""
+
+    async def work(kv: KV) -> None:
+        place = await _place(kv, name)
+        explanation = await _explain_empty(place)
+        await Queue(place.kv, name).pause(group)
+        print(f"the group {group!r} is paused")
+        if explanation:
+            console.hint(explanation)
+
+    with_store(target, namespace, timeout, work)
+
+
+@app.command()
+def resume(
+    name: QueueArgument,
+    group: GroupArgument,
+    *,
+    target: TargetOption = None,
+    namespace: NamespaceOption = None,
+    timeout: TimeoutOption = limits.DEFAULT_TIMEOUT_SECONDS,
+) -> None:
+    """Let the jobs of a paused group run again. The exit status is 1 if it was not paused."""
+
+    async def work(kv: KV) -> None:
+        if not await Queue((await _place(kv, name)).kv, name).resume(group):
+            status = view.command("status", name)
+            console.hint(f"the group {group!r} is not paused: {status} shows the paused groups")
+            raise typer.Exit(FAILED)
+        print(f"the group {group!r} is resumed")
+
+    with_store(target, namespace, timeout, work)
 
 
 @app.command()

@@ -44,6 +44,7 @@ def describe_job(job: JobInfo[Any], *, with_value: bool = False) -> dict[str, An
         "attempts": job.attempts,
         "priority": job.priority,
         "key": job.key,
+        "group": job.group,
         "schedule": job.schedule,
         "worker": job.worker,
         **{name: at and at.isoformat(timespec="milliseconds") for name, at in times.items()},
@@ -65,6 +66,22 @@ def print_queues(queues: Sequence[tuple[Place, QueueStatistics]]) -> None:
             format_duration(int(counts.oldest_seconds)) if counts.waiting else "-",
         )
     console.out().print(table)
+
+
+def print_groups(counts: QueueStatistics, limit: int) -> None:
+    """Print the largest groups, and up to `limit` paused ones."""
+    groups = dict.fromkeys(counts.largest_groups[:limit] + counts.paused_groups[:limit])
+    if not groups:
+        return
+    table = console.new_table("group", "jobs", "state", numbers=["jobs"])
+    for group in groups:
+        state = Text("paused", "yellow") if group.is_paused else Text("active")
+        table.add_row(console.line(group.name), f"{group.jobs:,}", state)
+    out = console.out()
+    out.print()
+    out.print(table)
+    if hidden := sum(group not in groups for group in counts.paused_groups):
+        out.print(f"and {hidden:,} more that are paused", style="dim")
 
 
 def row(job: JobInfo[Any]) -> list[Text]:
@@ -129,6 +146,7 @@ def print_job(job: JobInfo[Any]) -> None:
         ("attempts", str(job.attempts)),
         ("priority", str(job.priority)),
         ("key", job.key),
+        ("group", job.group),
         ("value", _value(job, _SHOWN_BYTES)),
         *(("error", error) for error in job.errors),
     ]

@@ -70,6 +70,12 @@ def work(
             "--concurrency", "-c", metavar="N", min=1, help="How many jobs run at a time."
         ),
     ] = 1,
+    group_concurrency: Annotated[
+        int,
+        typer.Option(
+            metavar="N", min=1, help="How many jobs of a group run at a time, in all workers."
+        ),
+    ] = 1,
     processes: Annotated[
         bool, typer.Option("--processes", help="Run the handler in child processes.")
     ] = False,
@@ -118,6 +124,7 @@ def work(
             function,
             also=others,
             concurrency=concurrency,
+            group_concurrency=group_concurrency,
             processes=processes,
             max_jobs_per_child=max_jobs_per_child,
             time_limit=time_limit,

@@ -53,6 +53,7 @@ class Start:
     due_at: datetime
     store: Any
     """The value from which `WorkerConnection.store` gets the store of the job."""
+    group: str | None = None
 
 
 class Finishing:
@@ -111,6 +112,8 @@ class _OffLoopJob(Generic[T]):
         """The ID of the job, which `Queue.put` has returned."""
         self.run_id: Final = start.run_id
         """The ID that all attempts of a run share. It equals `id` unless the job is scheduled."""
+        self.group: Final = start.group
+        """The group that was given to `Queue.put`, as text."""
         self.due_at: Final = start.due_at
         """When the first attempt of this run was due, in UTC."""
         self.value: Final[T] = start.value

@@ -200,6 +200,7 @@ class _OffLoopRunner:
             attempt.run_id,
             attempt.due_at,
             self._stores[attempt.kv],
+            attempt.group,
         )
         try:
             await host.send(start)
