@@ -111,6 +111,7 @@ def test_every_pattern_of_the_previous_release_has_calls(old: Worker) -> None:
     assert not (PATTERNS - CALLS.keys()) & set(old.value("dir(patterns)"))
 
 
+@pytest.mark.skipif(PREVIOUS != "0.13.0", reason="later releases have groups")
 def test_an_old_worker_leaves_the_jobs_of_groups_alone(old: Worker, new: Worker) -> None:
     for one in old, new:
         one.run("q, done = kvorum.patterns.sync.Queue(kv, 'grouped'), []")

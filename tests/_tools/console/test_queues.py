@@ -170,3 +170,15 @@ async def test_a_damaged_key_is_named(site: httpx.AsyncClient, kv: KV) -> None:
         "/record/delete", data=hidden_fields(await site.get(record), "/record/delete")[0]
     )
     assert "1 waiting in {mails}" in (await site.get("/queues")).text
+
+
+async def test_the_largest_and_the_paused_groups_are_shown(
+    web: httpx.AsyncClient, memory: KV
+) -> None:
+    queue = Queue(memory, "q")
+    ids = [await queue.put(1, group=group) for group in ("<b>", "a", "a")]
+    await queue.pause("<b>")
+    page = (await web.get("/queues/jobs?name=q")).text
+    cells = re.sub("<[^>]*>", " ", page.partition("<h2>Groups")[2]).split()
+    assert "a 2 active &lt;b&gt; 1 paused" in " ".join(cells)
+    assert "&lt;b&gt;" in (await web.get(f"/queues/job?name=q&id={ids[0]}")).text

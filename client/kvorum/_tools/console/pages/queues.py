@@ -31,6 +31,7 @@ from kvorum.patterns.places import count_jobs, find_queues
 
 PAGE_QUEUES: Final = 50
 PAGE_JOBS: Final = 25
+PAGE_PAUSED_GROUPS: Final = 50
 
 _STORED_ERROR_CHARACTERS: Final = 500
 """A queue cuts longer errors."""
@@ -84,6 +85,7 @@ async def show_jobs(request: Request) -> Response:
         search=search,
         counts=counts,
         page=page,
+        shown_groups=PAGE_PAUSED_GROUPS,
         is_empty=not _total(counts),
         similar=[] if _total(counts) else await _similar(kv, name),
         interval=_interval([counts], page.jobs),
