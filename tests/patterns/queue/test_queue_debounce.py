@@ -33,12 +33,12 @@ async def test_one_more_job_runs_after_the_running_one(
     await queue.debounce("c", key="k", delay=0)
     async with worker(queue, done), asyncio.timeout(DEADLINE_SECONDS):
         async with running:
-            while not (await queue.statistics()).delayed:  # noqa: ASYNC110
+            while not (await queue.statistics()).delayed:  # noqa: ASYNC110 - it has no event
                 await asyncio.sleep(0.01)
             assert not done
             if attempts:
                 raise ValueError("the first job fails")
-        while "c" not in done:  # noqa: ASYNC110
+        while "c" not in done:  # noqa: ASYNC110 - it has no event
             await asyncio.sleep(0.01)
     assert done == runs
 

@@ -245,7 +245,7 @@ async def test_rivals_keep_the_order(memory: KV, seed: int, several: int) -> Non
         for group in "abc":
             await queue.resume(group)
         async with asyncio.timeout(15):  # A missed change would wait for 20 s.
-            while await memory.list("queue:", limit=1):  # noqa: ASYNC110
+            while await memory.list("queue:", limit=1):  # noqa: ASYNC110 - it has no event
                 await asyncio.sleep(0.01)
         stop.set()
     assert begun == expected

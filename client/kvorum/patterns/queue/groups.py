@@ -35,6 +35,7 @@ from kvorum.patterns.queue.layout import DAMAGE, JobPlace, QueueKeys
 from kvorum.patterns.queue.listing import read_jobs
 from kvorum.patterns.queue.records import JobRecord, distinct, write_job
 from kvorum.patterns.shared.arguments import check_type
+from kvorum.toolkit import enter_event_loop
 from kvorum.toolkit._moved_time import moved_time
 from kvorum.watching import Changes
 
@@ -135,7 +136,7 @@ class Groups:
         self._after = "" if marks.complete else marks.entries[-1].key
         if after or not (is_done and marks.complete):
             return False
-        self._settled = max(self._settled, marks.revision)
+        self._settled = marks.revision
         return True
 
     async def _read_lines(self, marks: Sequence[Entry[None]]) -> list[_Line]:
@@ -153,6 +154,7 @@ class Groups:
         if self.concurrency > 1:
             await self._find_waiting(members)
         if delays.entries:
+            await enter_event_loop()
             await asyncio.gather(*map(self._read_delay, members))
         return lines
 

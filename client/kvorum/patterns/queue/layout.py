@@ -142,8 +142,8 @@ class JobPlace:
         order = (self.urgency, self.time) if self.area == "ready" else (self.time, self.urgency)
         if not self.group:
             return ":".join((self.area, *order, str(self.attempts), self.job))
-        middle = *order, str(self.attempts)
-        middle = (self.group, *middle) if self.area == "behind" else (*middle, self.group)
+        rest = *order, str(self.attempts)
+        middle = (self.group, *rest) if self.area == "behind" else (*rest, self.group)
         return ":".join((self.area, *middle, str(self.number), self.job))
 
     @property

@@ -277,8 +277,7 @@ class Search:
             until = min(until, self._parked_until)
         while True:
             if self._free and not is_found:
-                longest = min((self._rivals - 1) * self._latency, _MAX_PAUSE_SECONDS)
-                until = self.loop.time() + SystemRandom().uniform(0, longest)
+                until = self.loop.time() + self._pause_seconds()
                 is_found = True
             waiting = asyncio.timeout_at(min(until, self._delays.next_read()))
             try:
@@ -308,8 +307,14 @@ class Search:
             if is_found and not self._free:
                 return
 
+    def _pause_seconds(self) -> float:
+        """A random pause, so that the rivals do not all react to a change at once."""
+        longest = min((self._rivals - 1) * self._latency, _MAX_PAUSE_SECONDS)
+        return SystemRandom().uniform(0, longest)
+
     async def _advance_groups(self) -> bool:
         """Admit jobs, whose places the watch then reports. False if changed groups remain."""
+        await asyncio.sleep(self._pause_seconds())
         for _ in range(_MAX_ADVANCES):
             if await self._groups.advance():
                 return True
