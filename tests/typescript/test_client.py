@@ -287,7 +287,7 @@ async def test_the_examples_work_in_an_empty_project(node: SecuredNode, project:
     [program] = re.findall(r"```ts\n(.*?)```", README, re.S)
     (project / "main.ts").write_text(program)
     examples = examples_of_the_manual()
-    assert len(examples) == 11
+    assert len(examples) == 12
     for name, code in examples.items():
         (project / f"{name}.ts").write_text(code)
     mistakes = (TESTS / "compile-errors.ts").read_text()
