@@ -312,7 +312,8 @@ def test_the_commands_of_a_page_exist_with_their_options(page: str) -> None:
     commands: dict[str, set[str]] = {}
     for line in commands_of(page):
         [command] = re.findall(
-            r"^(?:(?:auth|certs|cluster|flag|member|namespace|role|snapshot|token|user) )?[a-z-]+",
+            r"^(?:(?:auth|certs|cluster|flag|member|namespace|role|snapshot|stream|token|user) )?"
+            r"[a-z-]+",
             line,
         )
         commands.setdefault(command, set()).update(re.findall(r" (--[a-z-]+)", line))
