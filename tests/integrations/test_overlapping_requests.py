@@ -48,7 +48,7 @@ VECTORS = json.loads(Path(__file__).with_name("session_merges.json").read_text("
 class ThreadedSite(ABC):
     """Each request has a thread. A step "pause" moves the wait of a view from its beginning."""
 
-    renews_by_copy = False
+    renews_by_copy = repeats_cookie = False
 
     @abstractmethod
     def answer(self, cookie: str, view: Callable[..., None]) -> Answer:
@@ -79,6 +79,8 @@ class ThreadedSite(ABC):
 
 
 class DjangoSite(ThreadedSite):
+    repeats_cookie = True
+
     def answer(self, cookie: str, view: Callable[..., None]) -> Answer:
         def respond(request: Any) -> HttpResponse:
             session = request.session
@@ -93,10 +95,10 @@ class DjangoSite(ThreadedSite):
 
 
 class FlaskSite(ThreadedSite):
-    def __init__(self) -> None:
+    def __init__(self, **config: object) -> None:
         self._app = app = flask.Flask(__name__)
         cache = KvorumCache("memory:", login_fields=LOGIN_FIELDS, call_timeout=DEADLINE_SECONDS)
-        app.config.update(SESSION_TYPE="cachelib", SESSION_CACHELIB=cache, TESTING=True)
+        app.config.update(SESSION_TYPE="cachelib", SESSION_CACHELIB=cache, TESTING=True, **config)
         Session(app)
 
         @app.get("/")
@@ -115,7 +117,7 @@ class FlaskSite(ThreadedSite):
 
 
 class StarletteSite:
-    renews_by_copy = False
+    renews_by_copy = repeats_cookie = False
 
     def __init__(self, kv: KV) -> None:
         self._store = SessionStore(kv, ttl=1800)
@@ -216,3 +218,30 @@ async def test_a_poll_that_always_saves_does_not_undo_a_login(site: Site, order:
         await browser.get(VIEWS["add to cart"])
         await browser.overlap(["login", "poll"], order)
         assert await browser.get([]) == {"cart": ["pen"], "user": "bob"}
+
+
+async def test_a_changed_login_field_fails_no_request(site: Site) -> None:
+    browser = await logged_in(site)
+    requests = await browser.overlap(["second factor", "add to cart"], [0, 1, 0, 1])
+    assert [one.answer.status for one in requests] == [200, 200]
+    assert await browser.get([]) == {"user": "ann", "verified": "ann", "cart": []}
+
+
+@pytest.mark.parametrize("order", [[0, 1, 0, 1], [0, 1, 1, 0]])
+@pytest.mark.parametrize(
+    ("other", "expected"),
+    [
+        ("poll", {}),
+        ("add to cart", {"cart": ["pen"]}),
+        ("login", {"user": "bob"}),
+        ("OAuth callback", {"user": "bob"}),
+    ],
+)
+async def test_flask_removes_the_last_field_like_any_other(
+    order: list[int], other: str, expected: Fields
+) -> None:
+    browser = Browser(FlaskSite(SESSION_PERMANENT=False))
+    await browser.get(VIEWS["flash a message"])
+    await browser.overlap(["show messages", other], order)
+    await browser.get(VIEWS["show messages"])
+    assert await browser.get([]) == expected

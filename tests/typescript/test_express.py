@@ -50,6 +50,7 @@ async def test_the_contract_of_express_session(node: SecuredNode, site: Path) ->
 
 class ExpressSite:
     renews_by_copy = True
+    repeats_cookie = False
 
     def __init__(self, process: Any) -> None:
         self._process = process

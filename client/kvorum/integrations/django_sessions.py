@@ -220,7 +220,7 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
             raise CreateError
 
     def _save_existing(self, data: Data) -> bool:
-        """Return False if the session has ended, or if another request has changed its login."""
+        """Return False if the session has ended. Otherwise, the cookie may repeat its key."""
         key, ttl, loaded = self.cache_key, self.get_expiry_age(), self._loaded
         if loaded is not None and self._has_key_of(loaded):
             is_saved = loaded.save(data, ttl)
@@ -236,7 +236,8 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
             return True
         if self._logins.logs_out(loaded.seen, data) and self._session_key is not None:
             self._successors.end(self._session_key)
-        return False
+        # If only a login field has changed, the changes are dropped, but the request succeeds.
+        return self._has_key_of(loaded) and bool(self.exists(self._session_key))
 
     def _read(self) -> Any:
         if self._is_ours:

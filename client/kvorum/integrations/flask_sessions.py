@@ -118,12 +118,14 @@ class CookieSession:
             if loaded is None and is_logout and not self._successors.end(self.key):
                 self._leave_cookie()
             return any(self.store.delete([key]).values())
+        if is_logout and not self._logins.has_user(loaded.seen):
+            # A visitor's last field, such as a flash message, goes like any other one.
+            loaded.save({}, _flask().current_app.permanent_session_lifetime.total_seconds())
+            self._leave_cookie()
+            return False
         if is_logout:
             self._is_deleted = True
-            has_ended = loaded.end(self._successors, key)
-            if not has_ended:
-                self._leave_cookie()
-            return has_ended
+            return loaded.end(self._successors, key)
         existed = self.take()
         record = f"replaced:{key}"
         if self._taken is not None:

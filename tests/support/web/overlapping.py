@@ -59,6 +59,8 @@ class Answer(NamedTuple):
 class Site(Protocol):
     renews_by_copy: bool
     """A new ID begins an empty session, into which the view copies the fields that it has read."""
+    repeats_cookie: bool
+    """A request that does not fail sets the cookie again, as long as its key is valid."""
 
     async def begin(
         self, cookie: str, steps: Steps
@@ -176,14 +178,15 @@ def _faults(site: Site, before: Fields, requests: list[Request], after: Fields) 
     expected = _expected_fields(site, before, requests)
     if any(after.get(name, ...) != value for name, value in expected.items()):
         yield "lost change"
-    # Django answers 400 if it cannot save a session.
-    statuses = {200} if all(one.name in ORDINARY for one in requests) else {200, 400}
+    # Django answers 400 if the key of a session has ended.
+    steps = [step for one in requests for step in VIEWS[one.name]]
+    statuses = {200, 400} if any([call] in steps for call in ("renew", "clear", "end")) else {200}
     if any(one.answer.status not in statuses for one in requests):
         yield "error"
     first, second, *others = requests
     is_overtaken = second.missed and first.changes.keys() & LOGIN_FIELDS
     if is_overtaken and second.name in ORDINARY and second.changes and not others:
-        if second.answer.set_cookie:
+        if second.answer.set_cookie and not site.repeats_cookie:
             yield "cookie of an overtaken request"
         if after != first.own:
             yield "change of an overtaken request"
