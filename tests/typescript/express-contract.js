@@ -40,7 +40,7 @@ async function browserOf(context, options) {
   app.use(session({ store, secret: "test", saveUninitialized: false, ...options }));
   app.get("/", async (request, response) => {
     await view(request.session, request);
-    response.json(request.sessionID);
+    if (!response.headersSent) response.json(request.sessionID);
   });
   const server = app.listen(0, "127.0.0.1");
   await once(server, "listening");
@@ -247,6 +247,41 @@ test("a response is final while the store saves its session", async (context) =>
   const second = await fetch(url, { headers: { cookie, connection: "close" } });
   assert.deepEqual([second.status, await second.json()], [200, id]);
 });
+
+for (const resave of [true, false]) {
+  test(`resave ${resave}: a save after the end of the response is stored`, async (context) => {
+    const visit = await browserOf(context, { resave });
+    const id = await visit(assign({ a: 1 }));
+    let saving;
+    await visit((data, request) => {
+      request.res.json(id);
+      saving = call(Object.assign(data, { b: 2 }), "save");
+    });
+    await saving;
+    assert.equal((await get(id)).b, 2);
+  });
+}
+
+const LOGOUTS = {
+  "writes its head": async (data, response) => {
+    await call(data, "regenerate");
+    response.writeHead(200).end("null");
+  },
+  "does not wait": (data) => void data.destroy(),
+  "answers first": (data, response) => void (response.json(null), data.destroy()),
+};
+
+for (const [name, logOut] of Object.entries(LOGOUTS)) {
+  test(`a logout that ${name} applies beside a changed profile`, async (context) => {
+    const visit = await browserOf(context, { resave: false });
+    const id = await visit(assign({ user: { id: 1 } }));
+    await visit(async (data, request) => {
+      await visit(assign({ user: { id: 1, name: "Ann" } }));
+      await logOut(data, request.res);
+    });
+    assert.equal(await get(id), undefined);
+  });
+}
 
 for (const resave of [true, false]) {
   test(`resave ${resave}: a request loads and saves with one call each`, async (context) => {

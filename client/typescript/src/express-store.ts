@@ -37,6 +37,10 @@ type Visit = {
   seen?: Seen;
   /** What `destroy` or `regenerate` has found. "missing" includes a logout in another request. */
   destroyed?: "ended" | "missing" | "spared";
+  /** Its deletion. Many programs do not wait for `destroy`. */
+  ending?: Promise<void>;
+  /** The save that the end of the response has begun. */
+  saving?: Promise<boolean>;
 };
 type Generate = (request: Request) => void;
 type Callback = (error: unknown, session?: Session) => void;
@@ -105,7 +109,7 @@ class Sessions {
   readonly seen = new WeakMap<Session, Seen>();
   /** The last save of a request, until it ends. Many programs do not wait for `session.save`. */
   private readonly saving = new WeakMap<Session, Promise<boolean>>();
-  /** The save of a held response. express-session gets its result, and does not save again. */
+  /** The save of a response that is being released. express-session gets it, and saves no more. */
   private readonly lastSave = new WeakMap<Session, Promise<boolean>>();
   private readonly visits = new WeakMap<Request, Visit | undefined>();
   /** New sessions that replace a cookie, until they are saved with a user. */
@@ -134,21 +138,29 @@ class Sessions {
   follow(request: Request, generate: Generate): Visit | undefined {
     if (this.visits.has(request)) return this.visits.get(request);
     const { sessionID: id, session, sessionStore: store, res: response } = request;
-    const visit =
+    const visit: Visit | undefined =
       id && response ? { id, session, seen: session && this.seen.get(session) } : undefined;
     this.visits.set(request, visit);
     if (!visit) return undefined;
     // The store cannot tell who calls `destroy`, so this request gets its own method.
     request.sessionStore = Object.assign(Object.create(store!), {
-      destroy: (id: string, done?: Callback) =>
-        id === visit.id ? answer(this.end(visit), done) : (store as any).destroy(id, done),
+      destroy: (id: string, done?: Callback) => {
+        if (id !== visit.id) return (store as any).destroy(id, done);
+        // Unlike `regenerate`, `destroy` has removed the session from the request.
+        visit.ending = this.end(visit, !request.session && this.hadUser(visit));
+        answer(visit.ending, done);
+      },
     });
     holdResponse(response!, async (release) => {
+      const ended = request.session;
       // After an error, the cookie may be that of a login, so it stays too.
       const maySetCookie = await this.finish(request, visit, generate).catch(warnOfError);
+      await Promise.allSettled([visit.ending]); // It may have begun after the end of the response.
       const { session, sessionID } = request;
       // Without an ID, express-session neither saves the session nor sets its cookie.
       if (!maySetCookie) request.sessionID = undefined;
+      // Only now, because the application may save again while the response is held.
+      if (session && session === ended && visit.saving) this.lastSave.set(session, visit.saving);
       release();
       request.sessionID = sessionID;
       if (session) this.lastSave.delete(session);
@@ -188,10 +200,14 @@ class Sessions {
 
   /** Restarts the time of a session. It never restores a session, and never changes its fields. */
   async touch(id: string, session: Session): Promise<void> {
-    if (this.lastSave.has(session)) return this.set(id, session);
-    const [{ cookie }, saving] = [session, this.saving.get(session)];
+    const [{ cookie }, saving, last] = [
+      session,
+      this.saving.get(session),
+      this.lastSave.get(session),
+    ];
     // The response waits for the touch, so the next request finds what this one has saved.
     if (saving) await Promise.allSettled([saving]);
+    if (last) return void (await last);
     const [ttlMs, seen] = [this.ttl(cookie), this.seen.get(session)];
     // express-session does not call `set` if a view has changed only `cookie.maxAge`. Without such
     // a change, the stored cookie stays, because another request may have changed it.
@@ -212,8 +228,8 @@ class Sessions {
     await this.kv.txn({ operations: this.keysOf(id).map((key) => ({ delete: { key } })) });
   }
 
-  /** Ends the session of a cookie. A login that the request has missed is left to `finish`. */
-  private async end(visit: Visit): Promise<void> {
+  /** Ends the session of a cookie. Unless it is a logout, a missed login is left to `finish`. */
+  private async end(visit: Visit, isLogout: boolean): Promise<void> {
     const keys = this.keysOf(visit.id);
     const operations = keys.map((key) => ({ delete: { key } }));
     // The request may have saved the session, and need not have waited for that.
@@ -222,7 +238,7 @@ class Sessions {
     for (let found = last; found; found = await this.read(visit.id)) {
       const stored = decode(found.value);
       const isOvertaken = !this.logins.keepsUser(decode(last!.value), stored);
-      if (isOvertaken && this.logins.hasUser(stored)) {
+      if (isOvertaken && !isLogout && this.logins.hasUser(stored)) {
         visit.destroyed ??= "spared";
         return;
       }
@@ -240,10 +256,9 @@ class Sessions {
     const { session, sessionID: id } = request;
     const hasUser = !!session && this.logins.hasUser(session);
     if (session && id && (id === visit.id || hasUser)) {
-      const saving = this.saveInOrder(id, session);
-      this.lastSave.set(session, saving);
+      visit.saving = this.saveInOrder(id, session);
       // express-session reports an error when it asks for the result.
-      if (await saving.catch(() => true)) return true;
+      if (await visit.saving.catch(() => true)) return true;
       if (this.logins.logsIn(decode(this.seen.get(session)!.value), session)) {
         generate(request); // Others may know the ID that has ended.
         Object.assign(request.session!, session);
@@ -252,6 +267,7 @@ class Sessions {
       if (!hasUser && this.hadUser(visit)) await this.endSuccessor(visit.id);
       return false;
     }
+    await Promise.allSettled([visit.ending]);
     if (visit.destroyed === "spared") {
       if (this.hadUser(visit)) await this.destroy(visit.id); // A logout always applies.
       return this.hadUser(visit);

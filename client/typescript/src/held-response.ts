@@ -8,15 +8,14 @@ import type { ServerResponse } from "node:http";
 type Release = () => void;
 
 /**
- * Calls `hold` when the application ends a response whose headers were not sent yet. Meanwhile, the
- * response counts as sent, and later changes of its status and headers have no effect.
+ * Calls `hold` when the application ends a response. Meanwhile, the response counts as sent, and
+ * later changes of its status and headers have no effect.
  */
 export function holdResponse(response: ServerResponse, hold: (release: Release) => void): void {
   const end = response.end;
   let isHeld = false;
   response.end = ((...given: Parameters<typeof end>) => {
     if (isHeld) return response;
-    if (response.headersSent) return end.apply(response, given);
     const [{ statusCode, statusMessage }, headers] = [response, response.getHeaders()];
     isHeld = true;
     Object.defineProperty(response, "headersSent", { value: true, configurable: true });
@@ -25,7 +24,8 @@ export function holdResponse(response: ServerResponse, hold: (release: Release) 
       Reflect.deleteProperty(response, "headersSent");
       try {
         Object.assign(response, { statusCode, statusMessage });
-        for (const name of Object.keys({ ...headers, ...response.getHeaders() })) {
+        const names = Object.keys({ ...headers, ...response.getHeaders() });
+        for (const name of response.headersSent ? [] : names) {
           const value = headers[name];
           if (value === undefined) response.removeHeader(name);
           else if (value !== response.getHeader(name)) response.setHeader(name, value);
