@@ -6,7 +6,9 @@ same test.
 """
 
 import asyncio
+from contextlib import ExitStack
 from functools import partial
+from pathlib import Path
 
 import pytest
 
@@ -16,6 +18,7 @@ from kvorum._tools.local_cluster.cluster import LocalCluster
 from kvorum.patterns import Cache
 from tests.support.client.targets import open_stores
 from tests.support.eventually import eventually
+from tests.support.workers import CURRENT, worker
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
@@ -25,7 +28,8 @@ READERS = 4
 KEYS = 3
 KILLS = 2
 PROGRESS = 30
-CALLERS = 200
+CALLERS = (4, 3, 3)
+"""For each process."""
 LEASE_SECONDS = 5
 """Two thirds of it are longer than an election."""
 RACE_EVERY = 4
@@ -175,30 +179,45 @@ async def test_the_usual_code_returns_invalidated_values(three_nodes: LocalClust
     await three_nodes.restart(leader)
 
 
+WORKER = f"""
+import threading
+from concurrent.futures import ThreadPoolExecutor
+import kvorum
+from kvorum.patterns.sync import Cache
+
+cache = Cache(kvorum.open_sync(target, timeout=60), "pages", ttl=300, lease={LEASE_SECONDS})
+computed, may_end, threads = [], threading.Event(), ThreadPoolExecutor()
+
+@cache.cached()
+def home():
+    computed.append(1)
+    may_end.wait()
+    return "home"
+"""
+
+
 async def test_a_computation_of_three_leases_runs_once_while_the_leader_is_killed(
-    three_nodes: LocalCluster,
+    three_nodes: LocalCluster, tmp_path: Path
 ) -> None:
-    computations = 0
-    begun, killed = asyncio.Event(), asyncio.Event()
-
-    async def compute() -> str:
-        nonlocal computations
-        computations += 1
-        begun.set()
-        await killed.wait()
-        return "home"
-
-    async with open_stores(three_nodes.target, STORES + 1) as stores:
-        caches = [Cache(kv, "pages", ttl=300, lease=LEASE_SECONDS) for kv in stores]
-        calls = [
-            asyncio.create_task(caches[n % len(caches)].get_or_compute("home", compute))
-            for n in range(CALLERS)
+    with ExitStack() as stack:
+        workers = [
+            stack.enter_context(worker(CURRENT, tmp_path, three_nodes.target)) for _ in CALLERS
         ]
-        await begun.wait()
+
+        def total(code: str) -> int:
+            return sum(one.value(code) for one in workers)
+
+        await asyncio.gather(*(one.run_async(WORKER) for one in workers))
+        for one, callers in zip(workers, CALLERS, strict=True):
+            one.run(f"calls = [threads.submit(home) for _ in range({callers})]")
+        await eventually(lambda: total("cache.statistics.misses") == sum(CALLERS))
+        await eventually(lambda: total("len(computed)"))
         leader = await three_nodes.leader()
         three_nodes.kill(leader)
         await asyncio.sleep(3 * LEASE_SECONDS)
-        killed.set()
-        assert set(await asyncio.gather(*calls)) == {"home"}
-        assert (computations, await caches[0].get("home")) == (1, "home")
+        for one in workers:
+            one.run("may_end.set()")
+        assert total("[call.result() for call in calls].count('home')") == sum(CALLERS)
+        assert [one.value("home()") for one in workers] == ["home"] * len(workers)
+        assert total("len(computed)") == 1
     await three_nodes.restart(leader)
