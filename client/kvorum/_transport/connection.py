@@ -82,6 +82,8 @@ class Connection:
         """The resolver, which holds the opened backend. None until the backend is open."""
         self._opening: Future[None] | None = None
         """Completes when the attempt to open the backend has ended."""
+        self._opening_loop: asyncio.AbstractEventLoop | None = None
+        """The event loop in which this attempt runs."""
         self._tasks: set[asyncio.Task[None]] = set()
         """The work of `start`. An event loop has only weak references to its tasks."""
         self._finalizer: finalize[[], Connection] | None = None
@@ -126,10 +128,12 @@ class Connection:
 
     @property
     def runs_in_this_loop(self) -> bool:
-        """Whether the backend runs in the event loop of the caller."""
+        """Whether the backend runs in the event loop of the caller, or is being opened there."""
+        loop = running_loop()
+        if loop is not None and loop is self._opening_loop:
+            return True
         if self._thread is not None:
             return self._thread.is_current
-        loop = running_loop()
         return loop is not None and self.resolver_here() is not None and self._loop in (None, loop)
 
     def resolver_here(self) -> Resolver | None:
@@ -225,9 +229,10 @@ class Connection:
                 await asyncio.shield(asyncio.wrap_future(others))
                 continue
             try:
+                self._opening_loop = asyncio.get_running_loop()
                 await self._open_backend(in_new_thread=in_new_thread)
             finally:
-                self._opening = None
+                self._opening_loop = self._opening = None
                 mine.set_result(None)
         raise Closed("the store is closed")
 

@@ -149,6 +149,23 @@ async def test_the_first_check_in_an_event_loop_gives_the_stored_answer(
         await whole.close()
 
 
+async def test_the_first_check_does_not_wait_for_a_request_that_is_opening_the_store(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "BRIEF_WAIT_SECONDS", DEADLINE_SECONDS)
+    with kvorum.open_sync(tmp_path) as other:
+        other.put("flag:sale", ON, type="bytes")
+    flags = FeatureFlags(kv := kvorum.open(tmp_path))
+    try:
+        request = asyncio.create_task(kv.get("cart"), eager_start=True)
+        assert flags.is_enabled("sale", default=False)
+        await request
+        await kv.delete("flag:sale")
+        await eventually(lambda: not flags.is_enabled("sale", default=False))
+    finally:
+        await kv.close()
+
+
 async def test_an_exclusive_store_loads_the_flags_before_their_first_check(tmp_path: Path) -> None:
     async with kvorum.open(tmp_path, exclusive=True) as kv:
         await kv.put("flag:sale", ON, type="bytes")
