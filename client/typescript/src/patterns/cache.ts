@@ -91,7 +91,8 @@ const NO_ACCESS = "its client cannot use the namespace of the cached calls withi
 const TOO_LARGE = "they are too large together with their tags";
 const TOO_SLOW = `they take more than ${MAX_LEASES} leases: if they do not hang, increase leaseMs`;
 const INEXACT =
-  "a hit would differ from them: return plain objects and arrays, as with { ...row } and [...rows]";
+  "a hit would differ from them: return plain objects and arrays, such as row.toJSON() if the " +
+  "class has this method, and otherwise { ...row } or [...rows]";
 
 const OPTIONS = options({
   ttlMs: required(positive),
