@@ -14,6 +14,7 @@ from django.utils.safestring import SafeString
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from markupsafe import Markup
+from pydantic import TypeAdapter
 
 import kvorum
 from kvorum import InvalidArgument, SyncKV
@@ -43,7 +44,7 @@ LEAVES = st.one_of(
     st.times(timezones=ZONES),
 )
 OTHERS = Point(1), Money(1), Names("a"), HTTPStatus.OK, HTTPMethod.GET, defaultdict(list)
-NAMED_ZONE = datetime(2030, 1, 1, tzinfo=timezone(timedelta(), "WET"))
+OTHER_ZONE = TypeAdapter(datetime).validate_python("2030-01-01T00:00:00Z")
 NUMBERS = count()
 
 
@@ -96,9 +97,14 @@ def test_values_of_the_standard_library_come_back(store: SyncKV, value: object) 
 
 
 @settings(max_examples=40)
-@given(nested(st.sampled_from([*OTHERS, NAMED_ZONE])))
+@given(nested(st.sampled_from([*OTHERS, OTHER_ZONE])))
 def test_no_hit_differs_from_a_result_with_subclasses(store: SyncKV, value: object) -> None:
     hits_of(store, value)
+
+
+def test_a_fixed_offset_keeps_its_name(store: SyncKV) -> None:
+    named = datetime(2030, 1, 1, tzinfo=timezone(timedelta(hours=1), "Central European Time"))
+    assert hits_of(store, [datetime.now().astimezone(), named, named.timetz()]) == 2
 
 
 def test_message_pack_keeps_the_classes_too(store: SyncKV) -> None:

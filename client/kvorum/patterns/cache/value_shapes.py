@@ -13,7 +13,7 @@ pairs. The classes are those of this file, so stored data never chooses which co
 from base64 import b64decode, b64encode
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Collection
-from datetime import date, datetime, time, timedelta
+from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
 from importlib import import_module
@@ -77,8 +77,8 @@ def flatten(value: Any, native: Collection[type], lost: list[type]) -> tuple[Any
     if leaf := _LEAVES.get(kind):
         name, plain = leaf[0], leaf[1](value)
         if kind in (datetime, time):
-            zone = value.tzinfo.key if type(value.tzinfo) is ZoneInfo else None
-            name += f" {value.fold} {zone or ''}" if zone or value.fold else ""
+            zone = _zone_of(value.tzinfo)
+            name += f" {value.fold} {zone}" if zone or value.fold else ""
             if repr(restore(plain, name)) != repr(value):
                 lost.append(type(value.tzinfo))
         return plain, name
@@ -97,8 +97,10 @@ def restore(plain: Any, shape: Shape) -> Any:
             return read(plain)
         if module := _SAFE_HTML.get(shape):
             return getattr(import_module(module), shape)(plain)
-        name, fold, zone = shape.split(" ")
+        name, fold, zone = shape.split(" ", 2)
         moment = _READERS[name](plain).replace(fold=int(fold))
+        if zone.startswith("="):
+            return moment.replace(tzinfo=timezone(moment.utcoffset(), zone[1:]))
         return moment.replace(tzinfo=ZoneInfo(zone)) if zone else moment
     name, *shapes = shape
     has_fields = type(plain) is dict
@@ -110,3 +112,10 @@ def restore(plain: Any, shape: Shape) -> Any:
     if name in _SEQUENCES:
         return _SEQUENCES[name](items)
     return _MAPPINGS[name](dict(zip(plain, items, strict=True) if has_fields else items))
+
+
+def _zone_of(zone: object) -> str:
+    """The key of a `ZoneInfo`, or "=" and the name that `astimezone` gives to a fixed offset."""
+    if type(zone) is timezone and repr(zone) != repr(timezone(zone.utcoffset(None))):
+        return f"={zone.tzname(None)}"
+    return (zone.key or "") if type(zone) is ZoneInfo else ""
