@@ -9,6 +9,7 @@ import pytest
 
 import kvorum
 from kvorum._tools.local_cluster.cluster import LocalCluster
+from tests.support.client.fake_watches import balancer_with_a_refusing_node
 from tests.support.client.outages import unreachable_target
 from tests.support.cluster import lasting_nodes as shared
 from tests.support.eventually import DEADLINE_SECONDS
@@ -181,6 +182,27 @@ async def test_watches_continue_together_and_notice_a_history_that_has_gone_back
             for number in range(later_writes):
                 await operator.put("a", number)
         assert await ts(f"Promise.all({results})") == ["COMPACTED"] * 600
+
+
+@pytest.mark.parametrize("begins", [0, 1])
+async def test_a_refused_watch_reaches_another_node_behind_a_load_balancer(
+    example: Path, begins: int
+) -> None:
+    async with (
+        balancer_with_a_refusing_node(begins=begins) as address,
+        connected(example, opening="open", target=address) as ts,
+    ):
+        opening = """kv.connection.feeds.open(
+            {
+                begin: { key: Buffer.from("a"), afterRevision: 3n, progressIntervalMs: 3_600_000 },
+                group: "default",
+                isConfirmed: true,
+            },
+            performance.now() + 15_000,
+            new AbortController().signal,
+        ).then((feed) => feed.hasBegun)"""  # `kv.watch` needs calls that the fake nodes lack.
+        for _ in range(begins + 1):
+            assert await ts(opening) is True
 
 
 async def test_a_watch_cannot_begin_in_an_outage(example: Path) -> None:

@@ -32,7 +32,9 @@ export interface StreamOwner {
   accepts(first: WatchResponse): boolean;
   /** Finds another stream for watches that the node cannot continue. */
   retry(feeds: Feed[], route: Route, failure: KvorumError): void;
-  onClose(stream: FeedStream, isFaulty: boolean): void;
+  /** The stream, which is still open, or one of its watches has failed. */
+  onFailure(stream: FeedStream, error: KvorumError): void;
+  onClose(stream: FeedStream): void;
 }
 
 export class FeedStream {
@@ -140,6 +142,7 @@ export class FeedStream {
       feed.onBegun(begun, this.first!.clusterId);
     } else if (ended) {
       const error = new KvorumError(errorOfReply(ended));
+      this.owner.onFailure(this, error);
       this.detach(feed);
       this.hasRefused ||= isPassing(error);
       if (isPassing(error)) this.owner.retry([feed], this.route, error);
@@ -159,26 +162,27 @@ export class FeedStream {
     this.feeds.delete(feed.id);
     this.settle(feed);
     if (this.begun.get(ms)?.delete(feed) && !this.begun.get(ms)!.size) this.begun.delete(ms);
-    if (!this.feeds.size) this.close(false);
+    if (!this.feeds.size) this.close();
   }
 
   /** Ends the stream after a failure. Its watches go to another node, if that can help. */
   private leave(error: KvorumError): void {
     if (!this.isOpen) return;
     const feeds = [...this.feeds.values()];
-    this.close(error.retryMs !== undefined && error.reason !== "NOT_LEADER");
+    this.owner.onFailure(this, error);
+    this.close();
     for (const feed of feeds) this.detach(feed);
     const mayHaveNewToken = error.reason === "UNAUTHENTICATED" && this.first;
     if (isPassing(error) || mayHaveNewToken) this.owner.retry(feeds, this.route, error);
     else for (const feed of feeds) feed.fail(error);
   }
 
-  private close(isFaulty: boolean): void {
+  private close(): void {
     if (!this.isOpen) return;
     this.isOpen = false;
     clearTimeout(this.timer);
     this.call.cancel();
-    this.owner.onClose(this, isFaulty);
+    this.owner.onClose(this);
   }
 
   private restartTimer(): void {

@@ -4,9 +4,9 @@
 //        ^                                                            |
 //        +-- the stream breaks, or the node stops, lags or is silent -+
 //
-// A new watch joins an open stream at once. A second stream is opened only if the node of the first
-// one refuses watches. The watches that have lost their node wait in one queue, and try the nodes in
-// batches. The streams share connections, but not those of the calls, which large changes would delay.
+// A new watch joins an open stream at once, unless its node has refused a watch. The watches that
+// have lost their node wait in one queue, and try the nodes in batches. The streams share
+// connections, but not those of the calls, which large changes would delay.
 // feed.ts has the rules of one watch, and feed-stream.ts those of a stream.
 import { randomInt } from "node:crypto";
 import { type Client, connectivityState } from "@grpc/grpc-js";
@@ -78,10 +78,12 @@ export class Feeds {
   }
 
   /** After a fault, the next stream connects again, because a Service may have a better node. */
-  release(address: string, link: Link, isFaulty: boolean): void {
+  doubt(address: string, link: Link): void {
+    if (performance.now() - link.openedAt >= MIN_CONNECTION_AGE_MS) this.forget(address, link);
+  }
+
+  release(address: string, link: Link): void {
     link.streams -= 1;
-    const forget = () => this.links.get(address) === link && this.links.delete(address);
-    if (isFaulty && performance.now() - link.openedAt >= MIN_CONNECTION_AGE_MS) forget();
     if (link.streams) return;
     // An unused connection may stay, but one that is still connecting keeps the program running.
     // In the background, the next attempt must not begin before this one has let the program go.
@@ -90,9 +92,13 @@ export class Feeds {
       const state = link.client.getChannel().getConnectivityState(false);
       const isUseful = state === connectivityState.READY && this.links.get(address) === link;
       if (link.streams || isUseful) return;
-      forget();
+      this.forget(address, link);
       this.nodes.dialer.hangUp(link.client);
     }, delayMs).unref();
+  }
+
+  private forget(address: string, link: Link): void {
+    if (this.links.get(address) === link) this.links.delete(address);
   }
 }
 
@@ -152,8 +158,13 @@ class GroupFeeds implements FeedOwner, StreamOwner {
     void outsideTransaction(() => this.retryAll(signal));
   }
 
-  onClose(stream: FeedStream, isFaulty: boolean): void {
-    this.all.release(stream.route.address, this.streams.get(stream)!, isFaulty);
+  onFailure(stream: FeedStream, { retryMs, reason }: KvorumError): void {
+    const isFaulty = retryMs !== undefined && reason !== "NOT_LEADER";
+    if (isFaulty) this.all.doubt(stream.route.address, this.streams.get(stream)!);
+  }
+
+  onClose(stream: FeedStream): void {
+    this.all.release(stream.route.address, this.streams.get(stream)!);
     this.streams.delete(stream);
   }
 
@@ -177,13 +188,13 @@ class GroupFeeds implements FeedOwner, StreamOwner {
   /** A stream has the token with which it was opened, so a new token needs a new stream. */
   private choose(redirect?: Route): FeedStream {
     const token = this.all.nodes.dialer.readToken();
-    const open = [...this.streams.keys()].filter((stream) => stream.token === token);
-    const route = redirect ??
-      open.find((stream) => !stream.hasRefused)?.route ?? { address: this.address };
-    const { address, member } = route;
-    const known = open.find((one) => one.route.address === address && one.route.member === member);
-    if (known) return known;
-    const link = this.all.link(address);
+    for (const stream of this.streams.keys()) {
+      const { address, member } = stream.route;
+      const fits = !redirect || (redirect.address === address && redirect.member === member);
+      if (fits && stream.token === token && !stream.hasRefused) return stream;
+    }
+    const route = redirect ?? { address: this.address };
+    const link = this.all.link(route.address);
     const stream = new FeedStream(this, route, token, link.client);
     this.streams.set(stream, link);
     return stream;

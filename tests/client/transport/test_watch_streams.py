@@ -16,7 +16,14 @@ from kvorum.errors import NoLeader, NoNodeReachable, Overloaded
 from kvorum.patterns import FeatureFlags
 from tests.support.client.backends import watches_of
 from tests.support.client.fake_server import silent, target_of
-from tests.support.client.fake_watches import WatchingNode, as_asked, begun, changes, progress
+from tests.support.client.fake_watches import (
+    WatchingNode,
+    as_asked,
+    balancer_with_a_refusing_node,
+    begun,
+    changes,
+    progress,
+)
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.node.returning import returning_node
 
@@ -58,6 +65,15 @@ async def test_the_watches_that_a_node_refuses_use_a_second_stream() -> None:
             watches = [kv.watch(since=3) for _ in range(4)]
             await asyncio.gather(*(watch.begin() for watch in watches))
             assert [(one.open_streams, one.open_watches) for one in (n1, n2)] == [(1, 2)] * 2
+
+
+async def test_a_refused_watch_reaches_another_node_behind_a_load_balancer() -> None:
+    async with (
+        balancer_with_a_refusing_node(begins=1) as address,
+        kvorum.open(f"kvorum://{address}", timeout=20) as kv,
+    ):
+        watches = [kv.watch(since=3, progress_interval=3600) for _ in range(2)]
+        assert [await watch.begin() for watch in watches] == [3, 3]
 
 
 async def test_the_wait_behind_watches_that_begin_does_not_count_towards_the_timeout(

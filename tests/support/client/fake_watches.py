@@ -11,12 +11,13 @@ for progress.
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
 
 import grpc
 import grpc.aio
 
 from kvorum._base.protocol.status import to_status
-from kvorum.errors import KvorumError
+from kvorum.errors import KvorumError, NoLeader
 from kvorumpb.v1.command_pb2 import Record
 from kvorumpb.v1.watch_pb2 import (
     BeginWatch,
@@ -29,6 +30,7 @@ from kvorumpb.v1.watch_pb2 import (
     WatchUpdate,
 )
 from tests.support.client.fake_server import FakeNode
+from tools.support.port_forwards import forwarding
 
 WatchScript = Callable[[BeginWatch], "Sequence[WatchUpdate | KvorumError]"]
 Context = grpc.aio.ServicerContext[WatchRequest, WatchResponse]
@@ -140,3 +142,22 @@ class WatchingNode(FakeNode):
                 self._queues[queue].discard(watch_id)
         if updates:
             queue.put_nowait(response)
+
+
+@asynccontextmanager
+async def balancer_with_a_refusing_node(*, begins: int) -> AsyncIterator[str]:
+    """Yield one address for two nodes. The one that is asked first begins only so many watches."""
+    asked: list[WatchingNode] = []
+
+    def script_of(node: WatchingNode) -> WatchScript:
+        def script(begin: BeginWatch) -> Sequence[WatchUpdate | KvorumError]:
+            asked.append(node)
+            refuses = node is asked[0] and len(asked) > begins
+            return [NoLeader("a partition")] if refuses else as_asked(begin)
+
+        return script
+
+    async with WatchingNode("n1") as n1, WatchingNode("n2") as n2:
+        n1.watch_script, n2.watch_script = script_of(n1), script_of(n2)
+        async with forwarding(n1.address, n2.address) as address:
+            yield address
