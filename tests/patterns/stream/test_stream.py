@@ -5,6 +5,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from random import Random
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -124,6 +125,15 @@ async def test_the_whole_stream_expires_after_its_last_append(kv: KV) -> None:
     assert not await kv.list()
 
 
+async def test_last_does_not_list_the_keys_of_trimmed_entries(kv: KV) -> None:
+    for _ in range(3):
+        await fill(kv, "s", 5, max_length=5)
+    with patch.object(KV, "list", autospec=True, side_effect=KV.list) as lists:
+        assert [entry.value for entry in await Stream(kv, "s").last(50)] == [0, 1, 2, 3, 4]
+    starts = [call.kwargs.get("start", "") for call in lists.call_args_list]
+    assert min(starts) == entry_key(prefix_of("s"), 11)
+
+
 async def test_a_lower_max_length_applies_gradually(kv: KV) -> None:
     await fill(kv, "s", 150)
     stream, lengths = Stream(kv, "s", max_length=10), []
@@ -193,6 +203,6 @@ async def test_wrong_arguments_are_refused(kv: KV) -> None:
     with pytest.raises(InvalidArgument, match="count"):
         await Stream(kv, "s").last(0)
     with pytest.raises(LimitExceeded, match="use read"):
-        await Stream(kv, "s").last(10_000)
+        await Stream(kv, "s").last(10_001)
     with pytest.raises(InvalidArgument, match="after"):
         await anext(Stream(kv, "s").read(after=5))

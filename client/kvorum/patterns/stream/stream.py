@@ -5,13 +5,15 @@ Rules of this file:
 - The store numbers the entries, trims them and writes the state (`Atomic.append`).
 - A reader lists the stored entries at the revision of the state, and watches from that revision on.
   If the history ends before the reader has caught up, it begins again after its last entry.
+- Each list of entries has the bounds of the state. Otherwise the node would pass the tombstones of
+  all trimmed entries.
 """
 
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, Final, Generic, Literal, TypeVar, overload
+from typing import Any, Generic, Literal, TypeVar, overload
 
 from kvorum import limits
 from kvorum.codecs import Codec, Typed, ValueType, codec_of, decode_value
@@ -39,14 +41,12 @@ from kvorum.patterns.stream.layout import (
 )
 from kvorum.patterns.stream.writer import StreamWriter
 from kvorum.toolkit import (
+    Deadline,
     check_one_partition,
     check_partition_of_writes,
 )
 
 T = TypeVar("T")
-
-_MAX_LAST: Final = limits.MAX_PAGE_RECORDS - 2
-"""The same list also returns the state and the owner."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +83,8 @@ class Stream(Generic[T]):
 
     Guarantee: all readers get the same entries in the same order, each one once, also after a
     failover. If entries after the ID of a reader are gone, it gets `StreamGap`. Appends never
-    conflict. Cost: one round trip for each method. A reader needs two, and a watch.
+    conflict. Cost: one round trip for each method, and two for `last`. A reader needs two, and a
+    watch.
 
     `name` may be any text, or an int or a UUID, which means the same as its text. With `ttl`
     (seconds, or a timedelta), the whole stream expires this long after its last append. With
@@ -173,24 +174,18 @@ class Stream(Generic[T]):
         return StreamWriter(self._kv, self._name, self._codec, self._options, seconds)
 
     async def last(self, count: int, *, timeout: float | None = None) -> list[StreamEntry[T]]:
-        """Return the newest entries, the oldest of them first. `count` can be up to 9,998."""
-        if check_positive("count", count) > _MAX_LAST:
+        """Return the newest entries, the oldest of them first. `count` can be up to 10,000."""
+        if check_positive("count", count) > (most := limits.MAX_PAGE_RECORDS):
             raise LimitExceeded(
-                f"last() returns at most {_MAX_LAST:,} entries, not {count:,}: use read()",
+                f"last() returns at most {most:,} entries, not {count:,}: use read()",
                 limit="MAX_PAGE_RECORDS",
-                maximum=_MAX_LAST,
+                maximum=most,
                 actual=count,
             )
-        page = await self._kv.list(
-            self._prefix, reverse=True, limit=count + 2, type="bytes", timeout=timeout
-        )
-        if not page.entries or (state := page.entries[0]).key != self._prefix + STATE:
-            return []  # The entries of an expired stream may still be stored.
-        numbers = numbers_of(state)[-count:]
-        found = {number_of(record.key): record for record in page}
-        if missing := [number for number in numbers if number not in found]:
-            raise self._gap(f"has lost its entry {missing[0]}")
-        return [self._entry(found[number], number) for number in numbers]
+        deadline = Deadline.of(self._kv, timeout)
+        while True:
+            with suppress(Compacted):
+                return await self._last(count, deadline)
 
     async def read(self, *, after: str | None = None) -> AsyncIterator[StreamEntry[T]]:
         """Yield the stored entries after the ID `after`, and then each new entry.
@@ -230,7 +225,11 @@ class Stream(Generic[T]):
         )
 
     async def delete(self, *, timeout: float | None = None) -> None:
-        """Delete the stream with all its entries. A later append begins a new stream."""
+        """Delete the stream with all its entries. A later append begins a new stream.
+
+        The store deletes more than 10,000 entries in the background. Until then, an append to this
+        name fails with `RangeTooLarge`.
+        """
         try:
             await self._kv.delete_range(self._prefix, timeout=timeout)
         except RangeTooLarge:
@@ -252,6 +251,23 @@ class Stream(Generic[T]):
         page = await self._kv.list(start=owner, end=state + "\0", type="bytes", timeout=timeout)
         found = {record.key: record for record in page}
         return found.get(state), owner in found, page.revision
+
+    async def _last(self, count: int, deadline: Deadline) -> list[StreamEntry[T]]:
+        state, _, revision = await self._state(deadline.left())
+        if state is None or not (numbers := numbers_of(state)[-count:]):
+            return []
+        page = await self._kv.list(
+            start=entry_key(self._prefix, numbers.start),
+            end=entry_key(self._prefix, numbers.stop),
+            limit=count,
+            revision=revision,
+            type="bytes",
+            timeout=deadline.left(),
+        )
+        found = {number_of(record.key): record for record in page}
+        if missing := [number for number in numbers if number not in found]:
+            raise self._gap(f"has lost its entry {missing[0]}")
+        return [self._entry(found[number], number) for number in numbers]
 
     async def _follow(self, after: Position | None) -> AsyncGenerator[tuple[Entry[bytes], int]]:
         """Yield the records of `read` with their numbers. Raises `Compacted`."""

@@ -74,7 +74,8 @@ class Stream(Generic[T]):
 
     Guarantee: all readers get the same entries in the same order, each one once, also after a
     failover. If entries after the ID of a reader are gone, it gets `StreamGap`. Appends never
-    conflict. Cost: one round trip for each method. A reader needs two, and a watch.
+    conflict. Cost: one round trip for each method, and two for `last`. A reader needs two, and a
+    watch.
 
     `name` may be any text, or an int or a UUID, which means the same as its text. With `ttl`
     (seconds, or a timedelta), the whole stream expires this long after its last append. With
@@ -157,7 +158,7 @@ class Stream(Generic[T]):
         return StreamWriter(self._inner.writer(lease=lease), self._kv)
 
     def last(self, count: int, *, timeout: float | None = None) -> list[StreamEntry[T]]:
-        """Return the newest entries, the oldest of them first. `count` can be up to 9,998."""
+        """Return the newest entries, the oldest of them first. `count` can be up to 10,000."""
         return self._kv.run(lambda _: self._inner.last(count, timeout=timeout), start_here=True)
 
     def read(self, *, after: str | None = None) -> Iterator[StreamEntry[T]]:
@@ -177,7 +178,11 @@ class Stream(Generic[T]):
         return self._kv.run(lambda _: self._inner.info(timeout=timeout), start_here=True)
 
     def delete(self, *, timeout: float | None = None) -> None:
-        """Delete the stream with all its entries. A later append begins a new stream."""
+        """Delete the stream with all its entries. A later append begins a new stream.
+
+        The store deletes more than 10,000 entries in the background. Until then, an append to this
+        name fails with `RangeTooLarge`.
+        """
         self._kv.run(lambda _: self._inner.delete(timeout=timeout), start_here=True)
 
     def __repr__(self) -> str:

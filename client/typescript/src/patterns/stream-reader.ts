@@ -41,6 +41,20 @@ export async function* follow(
   throw clientError("STREAM_FAILED", `the writer of ${keys.shown} has failed before its end`);
 }
 
+/** The list has the bounds of the state. Otherwise it would pass all trimmed entries on the node. */
+export async function newest(kv: Kvorum, keys: StreamKeys, count: number) {
+  const { record, revision } = await kv.read({ key: keys.state });
+  const { first, last } = record ? stateOf(record) : { first: 1, last: 0 };
+  const start = Math.max(first, last - count + 1);
+  if (start > last) return [];
+  const range = { start: keys.entry(start), end: keys.entry(last + 1) };
+  const { records } = await kv.listWhole({ range, revision, pageSize: count });
+  return Array.from({ length: last - start + 1 }, (_, i): [Stored, number] => {
+    if (records[i]?.key.equals(keys.entry(start + i))) return [records[i], start + i];
+    throw keys.gap(`has lost its entry ${start + i}`);
+  });
+}
+
 /** The record at the position proves that the ID is of this stream. */
 async function* stored(
   kv: Kvorum,

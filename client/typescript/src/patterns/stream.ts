@@ -17,7 +17,7 @@ import { decode, encode, MAX_PAGE_RECORDS, prefixRange, toJson, valueType } from
 import { hasReason } from "../errors.js";
 import { following } from "../signals.js";
 import { parseId, type Stored, StreamKeys, stateOf } from "./stream-keys.js";
-import { follow } from "./stream-reader.js";
+import { follow, newest } from "./stream-reader.js";
 import { StreamWriter } from "./stream-writer.js";
 
 const OPTIONS = options({
@@ -37,8 +37,6 @@ const WRITER = options({
   /** After this time, readers learn that the writer has died. The default is 30 seconds. */
   leaseMs: positive,
 });
-/** The list of `last` also returns the state and the owner. */
-const MAX_LAST = MAX_PAGE_RECORDS - 2;
 
 /** Pass the `id` to `read` to continue after this entry. */
 export type StreamEntry<T> = { id: string; value: T };
@@ -73,21 +71,17 @@ export class Stream<T = unknown> {
 
   /** Returns the newest entries, the oldest of them first. */
   async last(count: number, ...rest: Rest<CallOptions>): Promise<StreamEntry<T>[]> {
-    if (positive(count) > MAX_LAST)
-      throw new RangeError(`last returns at most ${MAX_LAST} entries`);
-    const request = { prefix: this.keys.prefix, reverse: true, pageSize: count + 2 };
-    const { records } = await this.kv.within(...rest).listWhole(request);
-    // The entries of an expired stream may still be stored.
-    if (!records[0]?.key.equals(this.keys.state)) return [];
-    const { first, last } = stateOf(records[0]);
-    const found = new Map(records.map((record) => [this.keys.numberOf(record.key), record]));
-    const entries: StreamEntry<T>[] = [];
-    for (let number = Math.max(first, last - count + 1); number <= last; number++) {
-      const record = found.get(number);
-      if (!record) throw this.keys.gap(`has lost its entry ${number}`);
-      entries.push(this.entryOf(record, number));
+    if (positive(count) > MAX_PAGE_RECORDS)
+      throw new RangeError(`last returns at most ${MAX_PAGE_RECORDS} entries`);
+    const kv = this.kv.within(...rest);
+    for (;;) {
+      try {
+        const records = await newest(kv, this.keys, count);
+        return records.map(([record, number]) => this.entryOf(record, number));
+      } catch (error) {
+        if (!hasReason(error, "COMPACTED")) throw error;
+      }
     }
-    return entries;
   }
 
   /**
