@@ -7,6 +7,7 @@ are tested in other files. The table `ELSEWHERE` names these tests.
 """
 
 import inspect
+import math
 from collections.abc import AsyncIterator, Callable, Iterable
 from datetime import timedelta
 from pkgutil import resolve_name
@@ -16,7 +17,7 @@ import pytest
 
 from kvorum import durations, limits
 from kvorum.errors import IntegerOverflow, InvalidArgument, KvorumError, LimitExceeded
-from kvorum_node.machine import Machine
+from kvorum_node.machine import Machine, levels
 from kvorum_node.raft.types import GroupId
 from kvorum_node.requests.admission import Admission
 from kvorum_node.requests.dispatch import Dispatcher
@@ -187,6 +188,8 @@ async def _register(dispatcher: Dispatcher) -> None:
 @pytest.mark.parametrize("name", ASKED)
 async def test_what_is_asked_for(n1: DrivenNode, dispatcher: Dispatcher, name: str) -> None:
     await _register(dispatcher)
+    raising = CommandBatch(commands=[{"set_feature_level": {"level": levels.SUPPORTED}}])
+    await n1.group.submit(raising.SerializeToString(), 1, deadline=math.inf)
     asked, maximum = ASKED[name], getattr(limits, name)
     machine = n1.group.machine
 

@@ -51,6 +51,7 @@ WITHOUT_PROGRAMS = {
     *("docs/chaos.md", "docs/install.md", "docs/limits.md", "docs/performance.md"),
     *("docs/console.md", "docs/etcd.md", "docs/other-languages.md", "docs/patterns/protocol.md"),
     *("docs/glossary.md", "docs/faq.md", "docs/changelog.md", "docs/writing-a-client.md"),
+    "docs/overlapping-requests.md",  # a rule, whose examples are in the pages of the frameworks
     "docs/java.md",  # tests/e2e/connections/test_java.py runs its code
     "docs/node-js.md",  # tests/typescript runs its code
     "docs/django.md",  # tests/e2e/local/test_install.py runs its files

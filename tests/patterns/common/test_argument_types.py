@@ -22,7 +22,7 @@ WRONG = [None, UUID(int=1), "high", b"x", 7, 2.5, [None], {None: None}]
 
 VALID: dict[str, Any] = {
     **dict.fromkeys(["name", "key", "id", "identifier", "token", "user", "index", "tags"], "a"),
-    **dict.fromkeys(["ttl", "window", "every", "limit", "permits", "revision"], 1),
+    **dict.fromkeys(["ttl", "window", "every", "limit", "permits", "revision", "count"], 1),
     **{name: {"a": "a"} for name in ("value", "change", "context", "default", "items")},
     "prefix": "a",
     "keys": ["a"],
@@ -34,7 +34,7 @@ VALID: dict[str, Any] = {
 STOPPED = threading.Event()
 STOPPED.set()
 
-WAITING = {"expired", "wait_for"}
+WAITING = {"expired", "read", "wait_for"}
 """Methods that wait for an event if their arguments are valid."""
 
 

@@ -242,7 +242,7 @@ async def cost_of(scenario: Callable[[KV], Awaitable[None]], keys: int, writes: 
 )
 async def test_a_call_costs_the_same_beside_ten_times_as_much_unrelated_data(scenario) -> None:
     # A read at a revision also reads the later writes if they are fewer than TURN_EVENTS.
-    writes = TURN_EVENTS if scenario in (pagination, transaction) else WRITES
+    writes = TURN_EVENTS if scenario in (pagination, transaction, stream) else WRITES
     # Such a list reads the deleted keys of its range or the later writes, whichever are fewer.
     more_writes = writes if scenario is list_after_deleted_keys else 10 * writes
     with patch.object(Housekeeper, "run", lambda _: asyncio.Event().wait()):

@@ -74,8 +74,8 @@ def test_an_exception_reaches_the_caller(number: Number, error: BaseException) -
 
 
 def test_a_function_that_updates_its_own_record_does_not_wait_forever(number: Number) -> None:
-    with pytest.raises((Conflict, DeadlineExceeded)):
-        number.increment(number.increment, timeout=0.1)
+    with pytest.raises((Conflict, DeadlineExceeded)):  # The inner call waits for half its timeout.
+        number.increment(lambda: number.increment(timeout=1), timeout=0.1)
 
 
 def test_the_store_can_close_while_a_function_runs(sync_kv: SyncKV, number: Number) -> None:

@@ -56,10 +56,10 @@ class StreamWriter(Generic[T]):
     """
 
     def __init__(
-        self, kv: KV, stream: str, codec: Codec[T], options: dict[str, Any], lease_seconds: float
+        self, store: KV, stream: str, codec: Codec[T], options: dict[str, Any], lease_seconds: float
     ) -> None:
         """`stream` is the name of the stream. `options` are its `ttl` and `max_length`."""
-        self._kv, self._name, self._prefix = kv, stream, prefix_of(stream)
+        self._kv, self._name, self._prefix = store, stream, prefix_of(stream)
         self._codec, self._options = codec, options
         self._lease_seconds = lease_seconds
         self._lease: Lease | None = None
