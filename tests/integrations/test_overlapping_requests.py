@@ -227,7 +227,12 @@ async def test_a_changed_login_field_fails_no_request(site: Site) -> None:
     assert await browser.get([]) == {"user": "ann", "verified": "ann", "cart": []}
 
 
-@pytest.mark.parametrize("order", [[0, 1, 0, 1], [0, 1, 1, 0]])
+FLASH: Steps = [["append", "_flashes", "Please log in"]]
+SHOW_FLASHES: Steps = [["pop", "_flashes"]]
+
+
+@pytest.mark.parametrize("order", [[0, 1], [1, 0]])
+@pytest.mark.parametrize("is_permanent", [True, False])
 @pytest.mark.parametrize(
     ("other", "expected"),
     [
@@ -237,11 +242,41 @@ async def test_a_changed_login_field_fails_no_request(site: Site) -> None:
         ("OAuth callback", {"user": "bob"}),
     ],
 )
-async def test_flask_removes_the_last_field_like_any_other(
-    order: list[int], other: str, expected: Fields
+async def test_flask_removes_flash_messages_like_any_other_field(
+    order: list[int], is_permanent: bool, other: str, expected: Fields
 ) -> None:
-    browser = Browser(FlaskSite(SESSION_PERMANENT=False))
-    await browser.get(VIEWS["flash a message"])
-    await browser.overlap(["show messages", other], order)
-    await browser.get(VIEWS["show messages"])
+    browser = Browser(site := FlaskSite(SESSION_PERMANENT=is_permanent))
+    await browser.get(FLASH)
+    ends = [(await site.begin(browser.cookie, one))[1] for one in (SHOW_FLASHES, VIEWS[other])]
+    for number in order:
+        browser.receive(await ends[number]())
+    await browser.get(SHOW_FLASHES)
     assert await browser.get([]) == expected
+
+
+@pytest.mark.parametrize("is_permanent", [True, False])
+async def test_a_login_after_a_flash_message_has_the_usual_cookie(is_permanent: bool) -> None:
+    browser = Browser(site := FlaskSite(SESSION_PERMANENT=is_permanent))
+    await browser.get([*FLASH, ["set", "_permanent", True]])
+    await browser.get(SHOW_FLASHES)
+    _, log_in = await site.begin(browser.cookie, VIEWS["login"])
+    [cookie] = (await log_in()).set_cookie
+    assert ("Expires=" in cookie) == is_permanent
+
+
+async def test_a_logout_ends_a_session_whose_login_field_is_not_named(site: Site) -> None:
+    browser = Browser(site)
+    await browser.get([["set", "token", "first"]])
+    _, refresh = await site.begin(cookie := browser.cookie, [["set", "token", "second"]])
+    await browser.get(VIEWS["logout"])
+    browser.receive(await refresh())
+    assert browser.cookie == ""
+    browser.cookie = cookie
+    assert await browser.get([]) == {}
+
+
+@pytest.mark.parametrize("nobody", [None, False, ""])
+async def test_an_empty_user_is_a_logout(site: Site, nobody: object) -> None:
+    browser = await logged_in(site)
+    await browser.get([["set", "user", nobody]])
+    assert await browser.get([]) == {"user": nobody, "cart": []}

@@ -118,14 +118,19 @@ class CookieSession:
             if loaded is None and is_logout and not self._successors.end(self.key):
                 self._leave_cookie()
             return any(self.store.delete([key]).values())
-        if is_logout and not self._logins.has_user(loaded.seen):
-            # A visitor's last field, such as a flash message, goes like any other one.
-            loaded.save({}, _flask().current_app.permanent_session_lifetime.total_seconds())
+        if is_logout and loaded.seen.keys() - {"_permanent"} == {"_flashes"}:
+            # Showing flash messages is no logout. Any other field could be a login.
+            app = _flask().current_app
+            as_new = {"_permanent": True} if app.config.get("SESSION_PERMANENT", True) else {}
+            loaded.save(as_new, app.permanent_session_lifetime.total_seconds())
             self._leave_cookie()
             return False
         if is_logout:
             self._is_deleted = True
-            return loaded.end(self._successors, key)
+            has_ended = loaded.end(self._successors, key)
+            if not has_ended:
+                self._leave_cookie()
+            return has_ended
         existed = self.take()
         record = f"replaced:{key}"
         if self._taken is not None:

@@ -173,7 +173,7 @@ class DictSession(RequestSession):
             self._session, changed = None, assigned | changed
         if not (changed or removed):
             return
-        if name is not None and changed.get(name) is not None:
+        if name is not None and is_set(changed.get(name)):
             check_id(f"the field {name!r} of the session", changed[name])
 
         seen = dict(self.data)
