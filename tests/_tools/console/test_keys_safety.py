@@ -133,8 +133,37 @@ async def test_a_logout_of_django_flask_or_express_is_not_undone(
     assert ((await memory.get(key)).value == {}) == is_login
     assert ("/record/restore" not in history.text) == is_login
     await memory.delete(key)
-    await web.post("/record/edit", data=form | {"revision": 0})
-    assert await memory.exists(key) != is_login
+    assert ("/record/new" not in (await web.get("/record", params={"key": key})).text) == is_login
+    for action in ("edit", "new"):
+        await web.post(f"/record/{action}", data=form | {"revision": 0})
+        assert await memory.exists(key) != is_login
+
+
+async def test_a_key_with_the_id_of_a_session_can_be_created_and_get_a_ttl(
+    site: httpx.AsyncClient, kv: KV
+) -> None:
+    token = "Zq3-Xk9_Lm2Vb7Rt5Yw1Nc8Hd4Jf6Gs0PaUeIoTy-Kx"
+    for key, ttl in ((f"reset:{token}", "1h"), (f"api_key:{token}", "")):
+        await site.post("/record/new", data=NEW | {"key": key, "ttl": ttl})
+        assert await kv.exists(key)
+    (form,) = hidden_fields(await site.get("/record", params={"key": key}), "/record/ttl")
+    await site.post("/record/ttl", data=form | {"ttl": "1h"})
+    assert (await kv.get(key)).expires_at is not None
+
+
+async def test_a_form_that_is_sent_again_does_not_undo_a_later_change(
+    web: httpx.AsyncClient, memory: KV
+) -> None:
+    async def send_twice(page: str, action: str) -> None:
+        form = hidden_fields(await web.get(page), action)[0]
+        await web.post(action, data=form)
+        revision = await memory.put("a", "later")
+        await web.post(action, data=form)
+        assert (await memory.get("a")).revision == revision
+
+    await memory.put("a", 1)
+    await send_twice("/record?key=a", "/record/delete")
+    await send_twice("/record/history?key=a", "/record/restore")
 
 
 async def test_a_ttl_is_changed_only_as_it_was_shown(site: httpx.AsyncClient, kv: KV) -> None:

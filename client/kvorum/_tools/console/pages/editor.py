@@ -53,12 +53,10 @@ async def create(request: Request) -> Response:
         return _form(request, "record_new.html", form, 409, problem=problem)
     try:
         key, ttl = key_in(form), ttl_in(form)
-        require_ordinary(key, None, ttl)
         home = "" if "foreign" in form else await home_if_foreign(request, key)
-        kv = console_of(request).kv
-        await versions.put(
-            kv.namespace(home) if home else kv, key, _value(form), ttl=ttl, exists=False
-        )
+        kv = console_of(request).kv.namespace(home) if home else console_of(request).kv
+        require_ordinary(key, await versions.read_version(kv, key), ttl)
+        await versions.put(kv, key, _value(form), ttl=ttl, exists=False)
     except Conflict:
         problem = "This key exists already. Choose another key, or edit the existing record."
         return _form(request, "record_new.html", form, 409, problem=problem)

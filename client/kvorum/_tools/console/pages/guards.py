@@ -15,8 +15,8 @@ def require_ordinary(key: bytes, like: Entry[bytes] | None, ttl: float | None = 
 
     `like` is its record, if it has or had one. `ttl` is the TTL that the write would set.
     """
-    expires = True if ttl else None if like is None else like.expires_at is not None
-    _refuse(pattern_of(key, expires=expires))
+    expires = None if like is None else like.expires_at is not None
+    _refuse(pattern_of(key, expires=expires, gets_ttl=bool(ttl)))
 
 
 def require_deletable(entry: Entry[bytes]) -> None:
@@ -26,7 +26,8 @@ def require_deletable(entry: Entry[bytes]) -> None:
 def _refuse(pattern: Pattern | None) -> None:
     if pattern is SESSION:
         raise InvalidArgument(
-            "this key seems to belong to a session, and a write would damage it or undo a logout"
+            "this key seems to belong to a session, and a write would damage it or undo a logout."
+            " If it is no session, use kvorum put"
         )
     if pattern:
         raise InvalidArgument(

@@ -61,7 +61,8 @@ async def _value_page(request: Request, key: bytes, status: int = 200, **more: A
     query, kv = request.query_params, console_of(request).kv
     entry = await kv.get(key, type="bytes")
     if entry is None:
-        frame = await _frame(request, key, expires=None)
+        last = await versions.read_version(kv, key)
+        frame = await _frame(request, key, expires=bool(last.expires_at) if last else None)
         return render(request, "record_absent.html", status=404, **frame, **more)
     offset = number_in(query, "offset")
     display = await asyncio.to_thread(values.display, entry.value, query.get("view"), offset)

@@ -11,7 +11,7 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 from kvorum import Entry
-from kvorum._tools.console.session_keys import session_in
+from kvorum._tools.console.session_keys import is_session
 from kvorum.codecs import Key, decode_key, encode_bound
 from kvorum.patterns.permissions import PARTS
 
@@ -36,18 +36,18 @@ SESSION: Final = Pattern("session", "", may_be_deleted=True)
 """Deleting one of its records can only end it."""
 
 
-def pattern_of(key: Key, *, expires: bool | None) -> Pattern | None:
+def pattern_of(key: Key, *, expires: bool | None, gets_ttl: bool = False) -> Pattern | None:
     """Return the pattern to which a record belongs.
 
-    `expires` says whether it has or last had a TTL, and is None if no record is known. Each record
-    of a session has a TTL, but a new one without it would make an ended session valid too.
+    `expires` says whether it has or last had a TTL, and is None if no record is known.
+    `gets_ttl` says whether a write would set one.
     """
     text = decode_key(encode_bound(key))
     for kind, parts, rule in _RULES:
-        if (found := rule.fullmatch(text)) and (expires or not parts.expire):
+        if (found := rule.fullmatch(text)) and (expires or gets_ttl or not parts.expire):
             name, job = unquote(found["name"]), found.groupdict().get("job", "")
             return Pattern(_NOUNS.get(kind, kind), name, parts.may_be_deleted, job)
-    return SESSION if expires is not False and session_in(text) else None
+    return SESSION if is_session(text, expires=expires) else None
 
 
 def protector_of(entry: Entry[Any]) -> Pattern | None:
