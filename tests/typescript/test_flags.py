@@ -58,8 +58,17 @@ async def test_both_copies_decide_alike(example: Path, node: SecuredNode) -> Non
         assert (stored.enabled, stored.percentage, len(stored.variants)) == (False, 50, 2)
         await ts("flags.turnOn('half')")
         assert await ours.get("half") == stored.replace(enabled=True)
+        await ours.turn_off("switch")
         await ts("(await flags.turnOff('switch'), flags.turnOn('switch'))")
         assert await ts("flags.isEnabled('switch')") is True
+        await ts("(await flags.turnOff('kill'), flags.turnOff('beta'))")
+        await ours.turn_on("kill")
+        await ours.add_users("beta", [7])
+        await ts("flags.turnOn('beta')")
+        assert await ts("[7, 8].map((userId) => flags.isEnabled('beta', {userId}))") == [
+            True,
+            False,
+        ]
         assert await ts("(await flags.turnOn('new'), flags.isEnabled('new'))") is True
         await ours.delete("new")
         await until(ts, "!flags.isEnabled('new', {}, false)")

@@ -81,6 +81,27 @@ async def test_no_switching_widens_a_rollout(memory: KV, rule: Any) -> None:
             assert await flags.get("cart") == before.replace(enabled=is_on)
 
 
+async def test_a_flag_that_was_first_turned_off_is_only_for_its_selected_users(memory: KV) -> None:
+    flags = FeatureFlags(memory)
+    for name in ("beta", "emptied", "enabled", "switch", "switch"):
+        await flags.turn_off(name)
+    await flags.add_users("beta", [7])
+    await flags.turn_on("beta")
+    assert await flags.get("beta") == Flag("beta", users=frozenset("7"), salt="beta")
+    await flags.update("emptied", percentage=0)
+    await flags.turn_off("emptied")
+    with pytest.raises(InvalidArgument, match="off for all users"):
+        await flags.turn_on("emptied")
+    await flags.edit("enabled", lambda old: old.replace(enabled=True))  # as the commands do
+    await flags.turn_on("switch")
+    assert flags.evaluate_all() == {
+        "beta": False,
+        "emptied": False,
+        "enabled": False,
+        "switch": True,
+    }
+
+
 async def test_a_write_succeeds_although_the_copy_is_behind(
     memory: KV, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -54,6 +54,11 @@ T = TypeVar("T")
 DEFAULT_STALE_SECONDS: Final = 15.0
 """Three times the interval in which the store confirms that nothing has changed."""
 
+_PLACEHOLDER: Final = b"placeholder"
+"""The metadata of a flag that `turn_off` has created. Any other write of the flag removes it.
+
+A percentage of 100 instead would still be there after somebody has selected a few users."""
+
 Asking = Context | Mapping[str, Any] | None
 """The user for whom a flag is evaluated: a `Context`, or attributes with an optional `user_id`."""
 
@@ -317,7 +322,8 @@ class FeatureFlags:
         """Turn a flag on for the users whom its rules select. Return the revision.
 
         This changes only `enabled`, so it resumes a rollout, and never widens it. A missing flag is
-        created for all users. Raises `InvalidArgument` if the rules select nobody.
+        created for all users, also if `turn_off` has created it and nothing else has written it.
+        Raises `InvalidArgument` if the rules of any other flag select nobody.
         """
         return await self._switch(name, timeout, enabled=True)
 
@@ -325,7 +331,7 @@ class FeatureFlags:
         """Turn a flag off for all users. Return the revision.
 
         This changes only `enabled`, so `turn_on` restores the previous rules. A missing flag is
-        created with a `percentage` of 100.
+        created without rules.
         """
         return await self._switch(name, timeout, enabled=False)
 
@@ -480,22 +486,30 @@ class FeatureFlags:
             )
 
     async def _switch(self, name: str, timeout: float | None, *, enabled: bool) -> int:
-        deadline = Deadline.of(self._kv, timeout)
+        deadline, key = Deadline.of(self._kv, timeout), self._records.key(name)
         while True:
-            old = await self.get(name, timeout=deadline.left()) or Flag(name, 100, salt=name)
-            if enabled and not _has_rule(old):
-                raise _off_for_all(name)
+            entry = await self._kv.get(key, type="bytes", timeout=deadline.left())
+            flag = Flag(name, salt=name) if entry is None else self._records.decode(entry)
+            is_new = entry is None or entry.metadata == _PLACEHOLDER
+            if enabled and not _has_rule(flag):
+                if not is_new:
+                    raise _off_for_all(name)
+                flag = replace(flag, percentage=100)
+            flag, metadata = replace(flag, enabled=enabled), _PLACEHOLDER if is_new else b""
             with suppress(Conflict):  # another client has written the flag
-                return await self._put(replace(old, enabled=enabled), old.revision, deadline)
+                return await self._put(flag, flag.revision, deadline, metadata_if_off=metadata)
             await deadline.back_off()
 
-    async def _put(self, flag: Flag, revision: int | None, deadline: Deadline) -> int:
+    async def _put(
+        self, flag: Flag, revision: int | None, deadline: Deadline, *, metadata_if_off: bytes = b""
+    ) -> int:
         await enter_event_loop()  # For `_on_write`.
         key, data, left = self._records.key(flag.name), flag.encode(), deadline.left()
         if flag.enabled:
             written = await self._kv.put(key, data, revision=revision, type="bytes", timeout=left)
         else:
-            writing = self._kv.atomic().use_headroom().put(key, data, type="bytes")
+            writing = self._kv.atomic().use_headroom()
+            writing.put(key, data, metadata=metadata_if_off, type="bytes")
             if revision is not None:
                 writing.check(key, revision=revision)
             written = (await writing.commit(timeout=left)).revision

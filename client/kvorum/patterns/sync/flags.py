@@ -172,7 +172,8 @@ class FeatureFlags:
         """Turn a flag on for the users whom its rules select. Return the revision.
 
         This changes only `enabled`, so it resumes a rollout, and never widens it. A missing flag is
-        created for all users. Raises `InvalidArgument` if the rules select nobody.
+        created for all users, also if `turn_off` has created it and nothing else has written it.
+        Raises `InvalidArgument` if the rules of any other flag select nobody.
         """
         return self._kv.run(lambda _: self._inner.turn_on(name, timeout=timeout), start_here=True)
 
@@ -180,7 +181,7 @@ class FeatureFlags:
         """Turn a flag off for all users. Return the revision.
 
         This changes only `enabled`, so `turn_on` restores the previous rules. A missing flag is
-        created with a `percentage` of 100.
+        created without rules.
         """
         return self._kv.run(lambda _: self._inner.turn_off(name, timeout=timeout), start_here=True)
 

@@ -12,6 +12,8 @@ import { putFlag, UnfitContext, userOf } from "./flags.js";
 const STALE_MS = 15_000;
 /** Without this delay, a program that calls `open` for each request would often load the flags. */
 const UNUSED_MS = 5_000;
+/** The metadata of a flag that `turnOff` has created. Any other write of the flag removes it. */
+const PLACEHOLDER = Buffer.from("placeholder");
 
 type Shared = { copy: FlagCopy; user?: WeakRef<FeatureFlags> };
 const opened = new WeakMap<Kvorum, Map<string, Shared>>();
@@ -90,7 +92,8 @@ export class FeatureFlags {
 
   /**
    * Turns a flag on for the users whom its rules select, and returns its revision. This never
-   * widens a rollout. A missing flag is created for all users. Throws if the rules select nobody.
+   * widens a rollout. A missing flag is created for all users, also if `turnOff` has created it and
+   * nothing else has written it. Throws if the rules of any other flag select nobody.
    */
   async turnOn(name: string, ...rest: Rest<CallOptions>): Promise<bigint> {
     return this.change(this.kv.within(...rest), name, true);
@@ -132,10 +135,14 @@ export class FeatureFlags {
   private async change(kv: Kvorum, name: string, enabled: boolean): Promise<bigint> {
     for (const key = this.key(name); ;) {
       const record = await kv.get(key);
-      const old = record ? decode(name, record.value) : flagOf(name, { percentage: 100 });
-      if (enabled && !hasRule(old)) throw offForAll(name);
-      const flag = { ...old, enabled };
-      const { succeeded, revision } = await putFlag(kv, key, flag, record?.revision ?? 0n);
+      const old = record ? decode(name, record.value) : flagOf(name, {});
+      const [flag, isNew] = [{ ...old, enabled }, !record || PLACEHOLDER.equals(record.metadata)];
+      if (enabled && !hasRule(old)) {
+        if (!isNew) throw offForAll(name);
+        flag.percentage = 100;
+      }
+      const mark = isNew && !enabled ? PLACEHOLDER : undefined;
+      const { succeeded, revision } = await putFlag(kv, key, flag, record?.revision ?? 0n, mark);
       if (succeeded) return this.copy.remember(name, flag, revision);
     }
   }

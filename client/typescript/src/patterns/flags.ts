@@ -58,9 +58,9 @@ export async function setFlag(kv: Kvorum, name: string, rules: Partial<Flag>, ..
 }
 
 /** A full store still lets a flag be turned off. `revision` is a condition. */
-export function putFlag(kv: Kvorum, key: Buffer, flag: Flag, revision?: bigint) {
+export function putFlag(kv: Kvorum, key: Buffer, flag: Flag, revision?: bigint, metadata?: Buffer) {
   const checks = revision === undefined ? [] : [{ key, revision }];
-  const operations = [{ put: { key, value: toJson(flag) } }];
+  const operations = [{ put: { key, value: toJson(flag), metadata } }];
   return kv.txn({ checks, operations }, { useHeadroom: !flag.enabled });
 }
 
