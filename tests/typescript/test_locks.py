@@ -88,6 +88,17 @@ SILENT_WATCH = """(async () => {
     await first.release();
     return waiter;
 })()"""
+SLOW_STORE = """(async () => {
+    const [first, slow] = [await new Lock(kv, 'a').acquire(), Object.create(kv)];
+    slow.txn = async (message, options) => {
+        if (options?.timeoutMs < 1100) throw Error('the store is slower');
+        await new Promise((resolve) => setTimeout(resolve, 100));
+        const result = await kv.txn(message, {...options, timeoutMs: undefined});
+        if (message.operations[1]?.list) await first.release();
+        return result;
+    };
+    return new Lock(slow, 'a', {waitMs: 1}).run(() => 'served');
+})()"""
 CROWDED = """new Lock(kv, 'a', {ttlMs: 3000}).run(async () => {
     const {promise, resolve} = Promise.withResolvers(), {calls} = kv.space.connection;
     const slow = Array.from({length: 100}, () => calls.run(() => promise));
@@ -112,6 +123,7 @@ async def test_a_lock_depends_neither_on_its_watch_nor_on_other_calls(
     async with both(example, node) as (kv, ts), asyncio.timeout(DEADLINE_SECONDS):
         assert await ts(SILENT_WATCH, waitMs=0) == "served"
         assert await ts(SILENT_WATCH, waitMs=700) == "served", "the store decides at the end"
+        assert await ts(SLOW_STORE) == "served", "the decision can need more than a second"
         assert await ts(CROWDED) == "kept"
         await ts(CLOSING)
         assert not await kv.list("lock:")

@@ -14,6 +14,7 @@ from kvorum import KV, Conflict, DeadlineExceeded, InvalidArgument, LimitExceede
 from kvorum._calls import renewed_lease
 from kvorum.patterns import Held, Lock, Semaphore, sync
 from kvorum.patterns.shared import wait_queue
+from kvorumpb.v1.kv_pb2 import Call, Reply
 from tests.support.client.caches import eventually_true
 from tests.support.client.outages import connect
 from tests.support.client.round_trips import RoundTrips
@@ -460,3 +461,25 @@ async def test_the_store_decides_when_the_time_of_a_waiter_is_over(
     held = await Semaphore(memory, "a", permits=permits, wait=0.2).acquire()
     assert held is not None
     await held.check(memory.atomic()).put("a", 1).commit()
+
+
+async def test_a_slow_store_has_time_for_its_decision(
+    memory: KV, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(wait_queue, "_LAST_TRY_SECONDS", 0.01)
+    program, connection = connect(memory)
+    connection.delay_seconds = 0.05
+    holder = Lock(memory, "a")
+    held = await holder.acquire()
+    assert held is not None
+
+    async def call(call: Call, *, timeout_seconds: float) -> Reply:
+        if timeout_seconds < connection.delay_seconds:
+            raise DeadlineExceeded("the store is slower")
+        reply = await connection.call(call, timeout_seconds=60)
+        if len((await holder.line()).waiting) == 1:
+            await holder.release(held)
+        return reply
+
+    monkeypatch.setattr(program._backend, "call", call)
+    assert await Lock(program, "a", wait=0.01).acquire() is not None

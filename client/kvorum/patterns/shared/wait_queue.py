@@ -58,7 +58,8 @@ _PERMITS: Final = re.compile("[0-9]{1,20}")
 _ATTEMPTS: Final = 5
 """How often a caller writes its record if each answer arrives after the record has expired."""
 _LAST_TRY_SECONDS: Final = 1.0
-"""How long a caller whose time is over waits for the decision of the store."""
+"""How long a caller whose time is over waits for the decision of the store, in addition to twice
+the duration of its first attempt. With a fixed time, a slow store would serve nobody."""
 
 
 class LockPartition(NamedTuple):
@@ -133,10 +134,8 @@ class Ticket:
         try:
             if wait_seconds == 0:
                 is_served = await self._try()
-            elif not (ahead := await self._attempt()) or not await self._wait(ahead, wait_seconds):
-                is_served = True
-            elif wait_seconds is not None:
-                is_served = await self._try_last()
+            else:
+                is_served = await self._line_up(wait_seconds)
         finally:
             if not is_served:
                 await self.leave()
@@ -182,7 +181,17 @@ class Ticket:
             raise self._too_many()
         return result.succeeded
 
-    async def _try_last(self) -> bool:
+    async def _line_up(self, wait_seconds: float | None) -> bool:
+        """Write the record, and wait for the turn of the caller."""
+        loop = asyncio.get_running_loop()
+        began = loop.time()
+        ahead = await self._attempt()
+        last_try_seconds = _LAST_TRY_SECONDS + 2 * (loop.time() - began)
+        if not ahead or not await self._wait(ahead, wait_seconds):
+            return True
+        return wait_seconds is not None and await self._try_last(last_try_seconds)
+
+    async def _try_last(self, timeout: float) -> bool:
         """End the waiting: write the record if the caller is served, and otherwise delete it."""
         self.lease.stop()
         attempt, key, created = self._writing(), self.lease.key, self._created
@@ -194,7 +203,7 @@ class Ticket:
                 self._prefix, created_revision=created, compare="<", fewer_than=self._permits
             )
         with suppress(KvorumError):  # `leave` outlasts an outage.
-            result = await self._commit(attempt.otherwise().delete(key), _LAST_TRY_SECONDS)
+            result = await self._commit(attempt.otherwise().delete(key), timeout)
             if result is not None:
                 self._may_exist = result.succeeded
                 if result.succeeded:

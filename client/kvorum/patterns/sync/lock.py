@@ -38,8 +38,8 @@ class Semaphore:
     needs three, and about one read in each `ttl`. With `wait=0`, a refusal needs one, and writes
     nothing. Limits: 1,000 callers, holders included.
 
-    Each caller applies its own number of `permits`: it gets a permit when fewer callers than that
-    hold one or wait ahead of it. With `permits=0`, it is refused at once.
+    Each caller applies its own number of `permits`: it gets a permit when fewer of the earlier
+    callers than that still hold one or wait. With `permits=0`, it is refused at once.
 
     `name` may be any text, or an int or a UUID, which means the same as its text. `wait` is how
     long others may keep the caller waiting, by default without a limit; 0 does not wait. After that

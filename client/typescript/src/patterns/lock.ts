@@ -18,7 +18,7 @@ import { clientError, KvorumError } from "../errors.js";
 import { Check_Comparison } from "../generated/kvorumpb/v1/command.js";
 import { keyOfPrefix, partitionOf } from "../partitions.js";
 import { following } from "../signals.js";
-import { clearTimeout, MAX_TIMER_MS, setTimeout, sleep } from "../timers.js";
+import { clearTimeout, MAX_TIMER_MS, performance, setTimeout, sleep } from "../timers.js";
 import { Lease } from "./lease.js";
 
 const LOCK = options({
@@ -40,7 +40,10 @@ const MAX_ATTEMPTS = 5;
 const EXPIRY_GRACE_MS = 500;
 /** A watch on a frozen node is silent, so a waiter also reads. The pauses end: long waits are free. */
 const READ_PAUSES_MS = [200, 200, 400, 800, 1_600, 3_200];
-/** How long a caller whose time is over waits for the decision of the store. */
+/**
+ * How long a caller whose time is over waits for the decision of the store, in addition to twice the
+ * duration of its first attempt. With a fixed time, a slow store would serve nobody.
+ */
 const LAST_TRY_MS = 1_000;
 const DEFAULT_TTL_MS = 30_000;
 
@@ -126,8 +129,10 @@ export class Lock {
     kv.closing.addEventListener("abort", leave);
     let [timer, isLate]: [NodeJS.Timeout?, boolean?] = [];
     try {
+      const began = performance.now();
       let place = await (waitMs ? this.attempt(lease, signal) : this.tryAtOnce(lease, signal));
       if (place?.ahead && waitMs) {
+        const timeoutMs = LAST_TRY_MS + 2 * Math.ceil(performance.now() - began);
         const giveUp = () => {
           isLate = true;
           stop.abort();
@@ -146,7 +151,7 @@ export class Lock {
           }
         } catch (error) {
           if (!isLate) throw error;
-          place = await this.tryLast(lease, place.created!, signal);
+          place = await this.tryLast(lease, place.created!, timeoutMs, signal);
         }
       }
       if (place && !place.ahead) return this.held(lease, place.revision);
@@ -196,14 +201,14 @@ export class Lock {
   }
 
   /** Ends the waiting: writes the record if it is the first one, and otherwise deletes it. */
-  private async tryLast(lease: Lease, created: bigint, signal?: AbortSignal) {
+  private async tryLast(lease: Lease, created: bigint, timeoutMs: number, signal?: AbortSignal) {
     const [{ key }, range] = [lease.check, prefixRange(this.prefix)];
     const checks = [
       { key, createdRevision: created },
       { range, createdRevision: created - 1n, comparison: Check_Comparison.GREATER },
     ];
     const result = await lease
-      .write({ checks, otherwise: [{ delete: { key } }] }, { signal, timeoutMs: LAST_TRY_MS })
+      .write({ checks, otherwise: [{ delete: { key } }] }, { signal, timeoutMs })
       .catch((error) => {
         if (signal?.aborted || this.kv.closing.aborted) throw error;
       }); // After other errors, the release outlasts an outage.
