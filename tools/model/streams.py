@@ -47,6 +47,8 @@ def append(run: Run, request: AppendOperation, result: OperationResult) -> None:
         state["status"] == "ended" or prefix + b"owner" not in live
     ):
         raise Failed(OperationError.STREAM_ENDED)
+    if request.status == AppendOperation.ENDED and state["status"] != "writing":
+        raise Failed(OperationError.NOT_A_STREAM)
     for value in request.values:
         state["last"] += 1
         name = entry_key(prefix, state["last"])

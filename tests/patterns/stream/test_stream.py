@@ -196,6 +196,12 @@ async def test_an_append_does_not_replace_a_foreign_record(kv: KV) -> None:
         await kv.atomic().append("order:", 1).commit()
 
 
+async def test_only_a_writer_can_end_a_stream(kv: KV) -> None:
+    """Live readers would not notice another end."""
+    with pytest.raises(OperationFailed, match="only a writer"):
+        await fill(kv, "s", 1, status="ended")
+
+
 async def test_wrong_arguments_are_refused(kv: KV) -> None:
     for options in ({"max_length": 0}, {"max_length": "5"}, {"ttl": -1}):
         with pytest.raises(InvalidArgument):

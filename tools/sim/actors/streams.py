@@ -26,7 +26,7 @@ class StreamRepertoire(Repertoire):
             values=[b"s%d-%d-%d" % (self._client, call, n) for n in range(random.randint(1, 3))],
             ttl_ms=self._ttl_ms(),
             max_length=random.choice((0, 2, 5)),
-            status=AppendOperation.ENDED if random.random() < 0.05 else AppendOperation.UNCHANGED,
+            status=AppendOperation.WRITING if random.random() < 0.05 else AppendOperation.UNCHANGED,
         )
         transaction = Transaction(operations=[{"append": append}])
         return Call(id=call, txn=TxnRequest(transaction=transaction)), transaction

@@ -257,8 +257,8 @@ class SyncAtomic(Blocking):
         Args:
             ttl: the stream expires after this time. Without it, its expiry time does not change.
             max_length: delete the oldest entries beyond this number.
-            status: with "ended", later appends raise `StreamEnded`. With "writing", they do so
-                unless the key `owner` exists below the prefix.
+            status: with "writing", later appends raise `StreamEnded` unless the key `owner` exists
+                below the prefix. With "ended", which can only follow "writing", they always do.
         """
         self._inner.append(
             prefix, *values, ttl=ttl, max_length=max_length, status=status, type=type

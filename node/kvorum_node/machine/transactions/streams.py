@@ -46,6 +46,12 @@ def append(request: AppendOperation, view: TransactionView, result: AppendResult
     if request.status:
         if request.status not in _STATUSES:
             raise UnknownInstruction(f"the status {request.status} of a stream")
+        if request.status == AppendOperation.ENDED and status != b"writing":
+            raise OperationFailed(
+                OperationError.NOT_A_STREAM,
+                "only a writer can end a stream, because readers wait for the deletion of its"
+                " record `owner`: set the status WRITING first",
+            )
         status = _STATUSES[request.status]
     for value in values:
         last += 1

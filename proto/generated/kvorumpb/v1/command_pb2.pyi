@@ -884,7 +884,9 @@ class AppendOperation(_message.Message):
         after this operation, and renew it. Readers then notice if its writer has died.
         """
         ENDED: AppendOperation._Status.ValueType  # 2
-        """The stream is complete, and accepts no further entries."""
+        """The stream is complete, and accepts no further entries. It must have the status WRITING.
+        Delete the record "owner" in the same transaction.
+        """
 
     class Status(_Status, metaclass=_StatusEnumTypeWrapper): ...
     UNCHANGED: AppendOperation.Status.ValueType  # 0
@@ -893,7 +895,9 @@ class AppendOperation(_message.Message):
     after this operation, and renew it. Readers then notice if its writer has died.
     """
     ENDED: AppendOperation.Status.ValueType  # 2
-    """The stream is complete, and accepts no further entries."""
+    """The stream is complete, and accepts no further entries. It must have the status WRITING.
+    Delete the record "owner" in the same transaction.
+    """
 
     PREFIX_FIELD_NUMBER: _builtins.int
     VALUES_FIELD_NUMBER: _builtins.int
@@ -1952,7 +1956,9 @@ class OperationError(_message.Message):
         STREAM_ENDED: OperationError._Reason.ValueType  # 19
         """The stream has ended, or has lost its writer."""
         NOT_A_STREAM: OperationError._Reason.ValueType  # 20
-        """The record "state" below the prefix of an append has another value than that of a stream."""
+        """The record "state" below the prefix of an append has another value than that of a stream,
+        or the append would end a stream that has no writer.
+        """
         RATE_LIMITED: OperationError._Reason.ValueType  # 21
         """A limit of a RateLimitOperation with `required` has no room."""
 
@@ -2009,7 +2015,9 @@ class OperationError(_message.Message):
     STREAM_ENDED: OperationError.Reason.ValueType  # 19
     """The stream has ended, or has lost its writer."""
     NOT_A_STREAM: OperationError.Reason.ValueType  # 20
-    """The record "state" below the prefix of an append has another value than that of a stream."""
+    """The record "state" below the prefix of an append has another value than that of a stream,
+    or the append would end a stream that has no writer.
+    """
     RATE_LIMITED: OperationError.Reason.ValueType  # 21
     """A limit of a RateLimitOperation with `required` has no room."""
 

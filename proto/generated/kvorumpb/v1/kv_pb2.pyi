@@ -65,7 +65,7 @@ entry `truncated` names the entries that were cut, separated by commas. An error
   LEASE_EXISTS         ALREADY_EXISTS        operation
   RATE_LIMITED         FAILED_PRECONDITION   operation, retry_after_ms
   STREAM_ENDED         FAILED_PRECONDITION   operation
-  OPERATION_FAILED     FAILED_PRECONDITION   operation; the prefix of an append is no stream
+  OPERATION_FAILED     FAILED_PRECONDITION   operation; an append does not fit its stream
   FEATURE_UNAVAILABLE  FAILED_PRECONDITION   level; the cluster has a lower feature level
   COMPACTED            OUT_OF_RANGE          revision, oldest_revision (that can be read)
   FUTURE_REVISION      OUT_OF_RANGE          revision, newest_revision
