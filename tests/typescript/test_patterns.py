@@ -268,11 +268,13 @@ async def test_at_the_quota(example: Path, node: SecuredNode) -> None:
         sessions = "new SessionStore(kv, {ttlMs: 3600_000})"
         token = await ts(f"{sessions}.create('ann')")
         assert await kv.delete(f"session:{token[:16]}:refreshed")
+        job = await ts("new Queue(kv, '{mails}').put(1, {group: 'g'})")
         await kv.put("ballast", Random(1).randbytes(110_000), type="bytes")
         assert (await ts(f"{sessions}.refresh(token)", token=token))["user"] == "ann"
         with pytest.raises(Thrown, match="quota"):
             await ts("setFlag(kv, 'new', {percentage: 100})")
         await ts("setFlag(kv, 'new', {enabled: false})")
+        assert await ts("new Queue(kv, '{mails}').cancel(job)", job=job) is True
         await ts(f"{CACHE}.invalidate('a')")
         assert await kv.exists("flag:new")
         assert await kv.exists("cache:{pages}:t:a")

@@ -228,3 +228,17 @@ def test_a_refusal_is_found_inside_other_errors():
     cycle.__cause__ = cycle
     errors = wrapped, ExceptionGroup("tasks", [wrapped]), final, cycle
     assert [Failure.of(error).counts for error in errors] == [False, False, True, True]
+
+
+async def test_jobs_of_groups_are_cancelled_deleted_and_run(memory, space):
+    queue = Queue(memory, "a")
+    ids = [await queue.put(number, group="g") for number in range(4)]
+    space.fill()
+    running = await take(queue)
+    assert await queue.delete(ids[0])
+    assert await queue.cancel(ids[1])
+    assert await queue.delete(ids[2])
+    async with running:
+        pass
+    assert [await queue.pause("g"), await queue.resume("g")] == [True, True]
+    assert await finish(queue, 1) == [3]

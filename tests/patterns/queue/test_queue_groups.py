@@ -98,6 +98,22 @@ async def test_dead_and_cancelled_jobs_do_not_hold_up_their_group(memory: KV) ->
     assert not await memory.list("queue:")
 
 
+async def test_all_dead_jobs_are_retried_in_the_order_of_their_group(
+    memory: KV, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvorum.patterns.queue.dead_jobs._BATCH_JOBS", 5)
+    queue, progress = await fill(memory, [("g", n) for n in range(12)]), list[int]()
+    await queue.put("plain")
+    await fail(queue, 13)
+
+    async def note(jobs: int) -> None:
+        progress.append(jobs)
+
+    assert (await queue.retry_dead(on_progress=note)).retried == 13
+    assert await drain(queue) == ["plain", *range(12)]
+    assert progress[-1] == 13
+
+
 @pytest.mark.parametrize("has_died", [False, True])
 async def test_a_deleted_job_holds_up_its_group_while_it_runs(memory: KV, has_died: bool) -> None:
     queue = await fill(memory, [("g", 1), ("g", 2)])

@@ -1,12 +1,13 @@
 """Retries and deletes dead jobs: one, or all of them in transactions of many jobs.
 
 The dead jobs are visited once, in the order of their IDs. So a call ends even if the jobs die again
-at once.
+at once. The IDs are random, so jobs of groups are retried last, in the order of their deaths.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
+from itertools import batched
 from typing import Final
 
 from kvorum import keys, limits
@@ -66,17 +67,41 @@ async def retry_all(
         half = len(jobs) // 2
         return await retry(jobs[:half]) + await retry(jobs[half:]) if half else 0
 
-    retried = 0
+    retried, in_groups = 0, list[Entry[bytes]]()
     async for marks in _batches(kv, queue_keys, until, on_progress):
-        unread = marks
-        while unread:
-            ids = [mark.key.removeprefix(queue_keys.dead) for mark in unread]
-            entries = await read_jobs(kv, queue_keys, ids)
-            pairs = zip(entries, unread, strict=False)
-            if jobs := [(entry, mark) for entry, mark in pairs if entry is not None]:
-                retried += await retry(jobs)
-            unread = unread[len(entries) :]
+        async for jobs in _with_records(kv, queue_keys, marks):
+            plain = []
+            for entry, mark in jobs:
+                if _has_group(entry):
+                    in_groups.append(mark)
+                else:
+                    plain.append((entry, mark))
+            retried += await retry(plain) if plain else 0
+    in_groups.sort(key=lambda mark: mark.revision)
+    for marks in batched(in_groups, _BATCH_JOBS, strict=False):
+        async for jobs in _with_records(kv, queue_keys, marks):
+            retried += await retry(jobs)
     return RetriedJobs(retried, refused)
+
+
+async def _with_records(
+    kv: KV, queue_keys: QueueKeys, marks: Sequence[Entry[bytes]]
+) -> AsyncIterator[list[tuple[Entry[bytes], Entry[bytes]]]]:
+    """Iterate over the records of the jobs with their marks, as many as one read returns."""
+    while marks:
+        ids = [mark.key.removeprefix(queue_keys.dead) for mark in marks]
+        entries = await read_jobs(kv, queue_keys, ids)
+        pairs = zip(entries, marks, strict=False)
+        if jobs := [(entry, mark) for entry, mark in pairs if entry is not None]:
+            yield jobs
+        marks = marks[len(entries) :]
+
+
+def _has_group(entry: Entry[bytes]) -> bool:
+    try:
+        return bool(JobRecord.read(entry).place.group)
+    except DecodeError:  # The retry reports it.
+        return False
 
 
 async def delete_all(

@@ -474,7 +474,7 @@ class Queue(Generic[T]):
                     found.check(deleting, self._keys)
                     is_waiting = found.place is not None
                 delete_job(deleting, self._keys, entry, is_waiting=is_waiting)
-                await deleting.commit(timeout=deadline.left())
+                await deleting.use_headroom().commit(timeout=deadline.left())
                 return True
             await deadline.back_off()
 
@@ -504,7 +504,7 @@ class Queue(Generic[T]):
                     break
                 found.check(deleting := self._kv.atomic(), self._keys)
                 delete_job(deleting, self._keys, entry)
-                await deleting.commit(timeout=deadline.left())
+                await deleting.use_headroom().commit(timeout=deadline.left())
                 return True
             await deadline.back_off()
         if entry is None and id is not None and not is_id(id):
@@ -578,6 +578,8 @@ class Queue(Generic[T]):
         self, *, until: int | None = None, on_progress: OnJobs | None = None
     ) -> RetriedJobs:
         """Like `retry` for all dead jobs. After an error, some of them may have been retried.
+
+        The jobs of a group join its end in the order in which they have died.
 
         With `until`, jobs that have died after this revision stay dead. Pass
         `QueueStatistics.revision` to change only the jobs that were counted.

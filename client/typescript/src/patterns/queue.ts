@@ -172,7 +172,7 @@ export class Queue<T = unknown> {
     for (let record; (record = await this.find(kv, job));) {
       let failedCheck;
       for (const change of this.read(record).deleting) {
-        ({ failedCheck } = await kv.txn(change));
+        ({ failedCheck } = await kv.txn(change, HEADROOM));
         if (failedCheck === undefined) return true;
       }
       if (failedCheck === 1) break;
