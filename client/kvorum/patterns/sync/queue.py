@@ -475,6 +475,8 @@ class Queue(Generic[T]):
     ) -> RetriedJobs:
         """Like `retry` for all dead jobs. After an error, some of them may have been retried.
 
+        The jobs of a group join its end in the order in which they have died.
+
         With `until`, jobs that have died after this revision stay dead. Pass
         `QueueStatistics.revision` to change only the jobs that were counted.
 
