@@ -280,3 +280,27 @@ async def test_an_empty_user_is_a_logout(site: Site, nobody: object) -> None:
     browser = await logged_in(site)
     await browser.get([["set", "user", nobody]])
     assert await browser.get([]) == {"user": nobody, "cart": []}
+
+
+@pytest.mark.parametrize(("field", "cookies"), [("user", 0), ("theme", 1)])
+async def test_a_poll_of_flask_leaves_the_cookie_of_a_login(field: str, cookies: int) -> None:
+    """The poll would otherwise give an expiry time to a cookie that is to end with the browser."""
+    browser = Browser(site := FlaskSite())
+    await browser.get([["set", "visits", 1]])
+    await browser.get([])
+    _, poll = await site.begin(browser.cookie, [])
+    await browser.get([["set", field, "ann"]])
+    assert len((await poll()).set_cookie) == cookies
+    assert await browser.get([]) == {"visits": 1, field: "ann"}
+
+
+async def test_a_login_of_flask_that_replaces_the_id_itself_gets_its_cookie() -> None:
+    def log_in(session: Any, **_calls: object) -> None:
+        session.clear()
+        flask.current_app.config["SESSION_CACHELIB"].delete(f"session:{session.sid}")
+        session.sid, session["user"] = "new", "ann"
+
+    browser = Browser(site := FlaskSite())
+    await browser.get(FLASH)
+    browser.receive(await asyncio.to_thread(site.answer, browser.cookie, log_in))
+    assert await browser.get([]) == {"user": "ann"}

@@ -360,18 +360,26 @@ class CacheStore:
         with self._forgetting(unwanted):
             return self._each(lambda kv, key: kv.delete(key, timeout=self._timeout), unwanted)
 
-    def touch(self, key: str, ttl: float | None) -> bool:
-        """Set a new `ttl`, and return whether the key exists."""
+    def touch(self, key: str, ttl: float | None, revision: int | None = None) -> bool:
+        """Set a new `ttl`. Return False if the key is missing, or lacks the given `revision`."""
         if _has_expired(ttl):
             return any(self.delete([key]).values())
-        lifetime = _lifetime(ttl)
+        name, lifetime = self._key(key), _lifetime(ttl)
 
         def renew(kv: SyncKV) -> bool:
             if lifetime is None:
-                return kv.persist(self._key(key), timeout=self._timeout)
-            return kv.touch(self._key(key), lifetime, timeout=self._timeout)
+                return kv.persist(name, timeout=self._timeout)
+            return kv.touch(name, lifetime, timeout=self._timeout)
 
-        return self._run_for(key, renew, False)
+        def renew_unchanged(kv: SyncKV) -> bool:
+            atomic = kv.atomic().check(name, revision=revision)
+            atomic = atomic.persist(name) if lifetime is None else atomic.touch(name, lifetime)
+            with suppress(Conflict):
+                atomic.commit(timeout=self._timeout)
+                return True
+            return False
+
+        return self._run_for(key, renew if revision is None else renew_unchanged, False)
 
     def increment(
         self,

@@ -108,6 +108,8 @@ class CookieSession:
             is_saved = loaded.save(fields, ttl) or self._save_late(loaded, fields, ttl)
         if not is_saved:
             self._leave_cookie()
+        elif self._logins.has_user(fields):  # A login can follow a `delete` in the same view.
+            self.leaves_cookie = False
         return is_saved
 
     def delete(self, key: str) -> bool:

@@ -48,7 +48,11 @@ class LoadedSession:
 
         encoded = self._dump(fields)
         if encoded == self._seen:
-            return self._store.touch(self.key, ttl)
+            if self._store.touch(self.key, ttl, self._revision):
+                return True
+            stored = self._store.get_one(self.key, is_session=True)
+            is_valid = stored is not None and not self._logins.differ(fields, self._load(stored))
+            return is_valid and self._store.touch(self.key, ttl)
         revision = self._store.update(self.key, encoded, ttl, self._revision, merge)
         if revision is None:
             return False
