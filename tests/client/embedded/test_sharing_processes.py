@@ -303,7 +303,7 @@ def test_commands_on_the_directory_of_a_running_program(tmp_path: Path) -> None:
     def command(*arguments: object) -> command_line.Ran:
         return command_line.kvorum(*map(str, arguments))
 
-    with started(OPEN + "kv.put('a', 5)\n" + HOLD, data) as owner:
+    with started(HOLD.replace(OPEN, OPEN + "kv.put('a', 5)\n"), data) as owner:
         assert command("get", "a", "--target", data).out == "5"
         saved = command("snapshot", "save", tmp_path / "backup", "--target", data)
         assert saved.out.startswith("saved revision 1 "), saved

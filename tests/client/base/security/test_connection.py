@@ -9,6 +9,7 @@ import sys
 import threading
 from collections.abc import AsyncIterator, Callable
 from datetime import UTC, datetime, timedelta
+from itertools import repeat
 from pathlib import Path
 
 import grpc
@@ -237,8 +238,8 @@ async def test_a_blocking_store_closes_after_a_write_to_an_ended_watch(node: Sec
         await admin.put_user("stranger")
         with pytest.raises(kvorum.PermissionDenied):
             await run(list, read)
-        for _ in range(20):
-            await run(unread.request_progress, 0)
+        with pytest.raises(kvorum.PermissionDenied):  # as soon as its end has arrived
+            await run(list, map(unread.request_progress, repeat(0, 10_000)))
         (closing := threading.Thread(target=kv.close, daemon=True)).start()
         await run(closing.join, 30)
         assert not closing.is_alive()
