@@ -105,6 +105,10 @@ async def test_debounce(example: Path, node: SecuredNode) -> None:
         async with await take(queue) as job:
             for value in "de":
                 last = await ts(f"{MAILS}.debounce(value, {{key: 'k', delayMs: 1}})", value=value)
+            # While a worker that has taken a job too early puts it back, its place is missing.
+            [place] = await kv.list("queue:{mails}:place:later:", keys_only=True)
+            await kv.delete(place.key)
+            last = await ts(f"{MAILS}.debounce('e', {{key: 'k', delayMs: 1}})")
             record = await kv.get(f"queue:{{mails}}:job:{last}")
             assert record is not None
             assert (job.value, json.loads(record.metadata)["follows"]) == ("c", job.id)

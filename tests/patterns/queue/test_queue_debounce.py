@@ -43,6 +43,34 @@ async def test_one_more_job_runs_after_the_running_one(
     assert done == runs
 
 
+@pytest.mark.parametrize("has_first_ended", [False, True])
+async def test_a_job_is_replaced_while_a_worker_has_taken_it_too_early(
+    memory: KV, monkeypatch: pytest.MonkeyPatch, has_first_ended: bool
+) -> None:
+    queue = Queue(memory, "q")
+    await queue.debounce("a", key="k", delay=0)
+    running = await take(queue)
+    await queue.debounce("b", key="k", delay=0)
+    is_taken, may_go_on = asyncio.Event(), asyncio.Event()
+
+    async def hesitate(*_: object) -> None:
+        is_taken.set()
+        await may_go_on.wait()
+
+    monkeypatch.setattr("kvorum.patterns.queue.taken_job.refusal_of", hesitate)
+    finishing = asyncio.create_task(finish(queue, 1))
+    async with running, asyncio.timeout(DEADLINE_SECONDS):
+        await is_taken.wait()
+        await queue.debounce("c", key="k", delay=0)
+        if not has_first_ended:
+            may_go_on.set()
+            while not (await queue.statistics()).delayed:  # noqa: ASYNC110 - it has no event
+                await asyncio.sleep(0.01)
+    may_go_on.set()
+    assert await finishing == ["c"]
+    assert not await memory.list("queue:")
+
+
 async def test_a_schedule_is_not_replaced(memory: KV) -> None:
     queue = Queue(memory, "q")
     await queue.schedule("k", 1, every=86_400)

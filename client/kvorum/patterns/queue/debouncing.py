@@ -3,6 +3,9 @@
 A job that waits is deleted. A running job passes its key to the new job, which *follows* it: a
 worker that takes the new job too early puts it back. So the worker of the running job needs to know
 nothing, and can have any version.
+
+A job that is about to be put back has not begun, so it is deleted like one that waits. Otherwise,
+frequent calls would pile up jobs behind a slow one.
 """
 
 from datetime import timedelta
@@ -27,19 +30,26 @@ async def supersede(
     found = await locate(kv, queue_keys, entry, deadline.left())
     found.check(atomic, queue_keys)
     if found.place is None:
-        drop_key(atomic, entry)
-        return job.place.job
+        if job.follows is None or not await is_too_early(kv, queue_keys, job, deadline.left()):
+            drop_key(atomic, entry)
+            return job.place.job
+        atomic.check(queue_keys.jobs + job.follows, exists=True)
+        atomic.check(queue_keys.dead + job.follows, exists=False)
     delete_job(atomic, queue_keys, entry)
     return job.follows
 
 
-async def is_unfinished(kv: KV, queue_keys: QueueKeys, job: str | None) -> bool:
-    """Whether there is a job with this ID, and it is not dead."""
-    if job is None:
+async def is_too_early(
+    kv: KV, queue_keys: QueueKeys, job: JobRecord, timeout: float | None = None
+) -> bool:
+    """Whether a taken job follows one that is neither finished nor dead, or was replaced since."""
+    if job.follows is None:
         return False
-    reading = kv.atomic().list(queue_keys.jobs + job, limit=1, keys_only=True)
-    records, dead = (await reading.get(queue_keys.dead + job, type="bytes").commit()).results
-    return bool(records.entries) and dead is None
+    reading = kv.atomic().get(queue_keys.dead + job.follows, type="bytes")
+    for one in (job.follows, job.place.job):
+        reading.list(queue_keys.jobs + one, limit=1, keys_only=True)
+    dead, followed, own = (await reading.commit(timeout=timeout)).results
+    return not own.entries or (bool(followed.entries) and dead is None)
 
 
 def pause_after(waited: timedelta) -> timedelta:

@@ -27,7 +27,7 @@ from kvorum.errors import (
 from kvorum.kv import KV
 from kvorum.model import AtomicResult
 from kvorum.patterns.queue.damage import bury_record
-from kvorum.patterns.queue.debouncing import is_unfinished, pause_after
+from kvorum.patterns.queue.debouncing import is_too_early, pause_after
 from kvorum.patterns.queue.failures import Failure
 from kvorum.patterns.queue.full_store import refusal_of
 from kvorum.patterns.queue.job_lease import JobLease
@@ -131,7 +131,7 @@ class TakenJob:
             if job is not None and job.schedule is not None:
                 replacement = await kv.get(queue_keys.replacements + place.job, type="bytes")
             refusal = None if job is None else await refusal_of(kv, job.full_namespace)
-            is_early = job is not None and await is_unfinished(kv, queue_keys, job.follows)
+            is_early = job is not None and await is_too_early(kv, queue_keys, job)
         except (asyncio.CancelledError, KvorumError) as failure:
             if result is not None or not isinstance(failure, KvorumError) or failure.maybe_applied:
                 await _release(kv, queue_keys, place, lease)

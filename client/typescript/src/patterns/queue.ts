@@ -121,6 +121,15 @@ export class Queue<T = unknown> {
     const { notes, unchanged, places, deleting } = this.read(record);
     const { key: _, ...withoutKey } = notes;
     const put = { key: record.key, value: record.value, metadata: toJson(withoutKey) };
+    if (notes.follows) {
+      // A worker that has taken the job too early only puts it back, so it has not begun.
+      const checks = [
+        unchanged,
+        { key: this.key(`job:${notes.follows}`), exists: true },
+        { key: this.key(`dead:${notes.follows}`), exists: false },
+      ];
+      deleting.push({ checks, operations: deleting[0]!.operations });
+    }
     return [
       ...deleting.map((change) => ({ ...change, follows: notes.follows })),
       {
