@@ -26,11 +26,13 @@ from weakref import ref
 
 from kvorum._base.platform.greenlets import caller_id, mailbox, starter
 from kvorum._base.platform.primitives import RLock, running_loop
+from kvorum._base.platform.process_stamp import ProcessStamp
 from kvorum._base.threads.caller import run_for, start_in_caller
 from kvorum._base.threads.loop_thread import awaited_by
 from kvorum._base.threads.together import stay_alone
 from kvorum._base.threads.transaction_guard import open_bodies, outside_transaction
 from kvorum._calls.deadline import Deadline
+from kvorum.errors import Closed
 from kvorum.kv import KV
 from kvorum.sync import SyncKV
 from kvorum.toolkit._batches import Batch, in_batches
@@ -97,6 +99,8 @@ def iterate_ahead(kv: SyncKV, items: AsyncIterator[T]) -> Iterator[T]:
 
     Use it only if taking an item has no effect: the caller may never ask for it.
     """
+    stamp = ProcessStamp()
+    filling: asyncio.Task[bool]
 
     async def fill(batch: Batch[T]) -> bool:
         async for item in items:
@@ -105,19 +109,23 @@ def iterate_ahead(kv: SyncKV, items: AsyncIterator[T]) -> Iterator[T]:
         return False
 
     def start(batch: Batch[T]) -> asyncio.Task[bool]:
-        return asyncio.create_task(fill(batch))
+        nonlocal filling
+        filling = asyncio.create_task(fill(batch))
+        return filling
 
-    async def batches() -> AsyncIterator[list[T]]:
+    async def batches() -> AsyncIterator[tuple[list[T], bool]]:
         try:
             async with aclosing(in_batches(start)) as found:
                 async for batch in found:
-                    yield batch
+                    yield batch, not filling.done()
         finally:
             if isinstance(items, AsyncGenerator):
                 await items.aclose()
 
-    for batch in iterate(kv, batches()):
+    for batch, is_waiting in iterate(kv, batches()):
         yield from batch
+        if is_waiting and stamp.is_inherited():  # Its task belongs to the event loop of the parent.
+            raise Closed("this iterator was begun before a fork: begin a new one in this process")
 
 
 async def prepared(

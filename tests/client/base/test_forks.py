@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 
 IMPORTS = """
 import asyncio, kvorum
-from kvorum.patterns.sync import Cache, FeatureFlags, Lock, Queue
+from kvorum.patterns.sync import Cache, FeatureFlags, Lock, Queue, Stream
 """
 REFUSED = "child Closed this process was forked while a connection was open"
 
@@ -132,6 +132,25 @@ with FeatureFlags(kv) as flags, lock as held:
         *("watch 2", "lock False None", "job second", "flag True"),
         *("child of the parent", "parent 2 1"),
     ]
+
+
+def test_a_child_does_not_wait_for_the_stream_reader_of_its_parent(cluster: str) -> None:
+    program = """
+stream = Stream(kvorum.open_sync(target), "s")
+stream.append(1), stream.append(2)
+entries = stream.read()
+next(entries), next(entries)
+if os.fork() == 0:
+    try:
+        next(entries)
+    except kvorum.errors.Closed:
+        print("closed", next(stream.read()).value)
+    sys.exit()
+status = os.wait()[1]
+stream.append(3)
+print(status, next(entries).value)
+"""
+    assert run(program, cluster) == ["closed 1", "0 3"]
 
 
 def test_a_child_that_leaves_a_block_keeps_the_lock_of_its_parent(cluster: str) -> None:
