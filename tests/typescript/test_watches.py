@@ -9,7 +9,11 @@ import pytest
 
 import kvorum
 from kvorum._tools.local_cluster.cluster import LocalCluster
-from tests.support.client.fake_watches import balancer_with_a_refusing_node
+from tests.support.client.fake_watches import (
+    WatchingNode,
+    balancer_with_a_refusing_node,
+    full_but_for_every_second_watch,
+)
 from tests.support.client.outages import unreachable_target
 from tests.support.cluster import lasting_nodes as shared
 from tests.support.eventually import DEADLINE_SECONDS
@@ -21,6 +25,16 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 lasting_nodes = shared.lasting_nodes
 three_nodes = shared.three_nodes
+
+OPENING = """kv.connection.feeds.open(
+    {
+        begin: { key: Buffer.from("a"), afterRevision: 3n, progressIntervalMs: 3_600_000 },
+        group: "default",
+        isConfirmed: true,
+    },
+    performance.now() + 15_000,
+    new AbortController().signal,
+).then((feed) => feed.hasBegun)"""  # `kv.watch` needs calls that the fake nodes lack.
 
 
 async def begin(ts: TypeScript, options: str, name: str = "loop") -> None:
@@ -192,17 +206,19 @@ async def test_a_refused_watch_reaches_another_node_behind_a_load_balancer(
         balancer_with_a_refusing_node(begins=begins) as address,
         connected(example, opening="open", target=address) as ts,
     ):
-        opening = """kv.connection.feeds.open(
-            {
-                begin: { key: Buffer.from("a"), afterRevision: 3n, progressIntervalMs: 3_600_000 },
-                group: "default",
-                isConfirmed: true,
-            },
-            performance.now() + 15_000,
-            new AbortController().signal,
-        ).then((feed) => feed.hasBegun)"""  # `kv.watch` needs calls that the fake nodes lack.
         for _ in range(begins + 1):
-            assert await ts(opening) is True
+            assert await ts(OPENING) is True
+
+
+async def test_the_watches_that_a_full_node_begins_one_by_one_share_few_streams(
+    example: Path,
+) -> None:
+    async with WatchingNode("n1") as n1:
+        n1.watch_script = full_but_for_every_second_watch()
+        async with connected(example, opening="open", target=n1.address) as ts:
+            for _ in range(12):
+                assert await ts(OPENING) is True
+            assert (n1.open_streams, n1.open_watches) == (4, 12)
 
 
 async def test_a_watch_cannot_begin_in_an_outage(example: Path) -> None:

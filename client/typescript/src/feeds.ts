@@ -26,6 +26,8 @@ const MAX_PAUSE_MS = 1_000;
 const BATCH_WATCHES = 512;
 /** Without this age, each of many failing groups would open a new connection. */
 const MIN_CONNECTION_AGE_MS = 1_000;
+/** For each route. Otherwise each watch that a full node begins would keep its own connection. */
+const MAX_STREAMS = 4;
 
 export type Request = {
   begin: Feed["begin"];
@@ -188,14 +190,18 @@ class GroupFeeds implements FeedOwner, StreamOwner {
   /** A stream has the token with which it was opened, so a new token needs a new stream. */
   private choose(redirect?: Route): FeedStream {
     const token = this.all.nodes.dialer.readToken();
-    for (const stream of this.streams.keys()) {
-      const { address, member } = stream.route;
-      const fits = !redirect || (redirect.address === address && redirect.member === member);
-      if (fits && stream.token === token && !stream.hasRefused) return stream;
-    }
     const route = redirect ?? { address: this.address };
-    const link = this.all.link(route.address);
-    const stream = new FeedStream(this, route, token, link.client);
+    const refusing: FeedStream[] = [];
+    for (const stream of this.streams.keys()) {
+      if (stream.token !== token) continue;
+      const fits = stream.route.address === route.address && stream.route.member === route.member;
+      if ((fits || !redirect) && !stream.hasRefused) return stream;
+      if (fits) refusing.push(stream);
+    }
+    const known = refusing.length < MAX_STREAMS ? undefined : refusing[0];
+    const link = known ? this.streams.get(known)! : this.all.link(route.address);
+    const stream = known ?? new FeedStream(this, route, token, link.client);
+    this.streams.delete(stream); // It moves to the end, so that the streams take turns.
     this.streams.set(stream, link);
     return stream;
   }

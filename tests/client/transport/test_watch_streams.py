@@ -22,6 +22,7 @@ from tests.support.client.fake_watches import (
     balancer_with_a_refusing_node,
     begun,
     changes,
+    full_but_for_every_second_watch,
     progress,
 )
 from tests.support.eventually import DEADLINE_SECONDS, eventually
@@ -74,6 +75,16 @@ async def test_a_refused_watch_reaches_another_node_behind_a_load_balancer() -> 
     ):
         watches = [kv.watch(since=3, progress_interval=3600) for _ in range(2)]
         assert [await watch.begin() for watch in watches] == [3, 3]
+
+
+async def test_the_watches_that_a_full_node_begins_one_by_one_share_few_streams() -> None:
+    async with WatchingNode("n1") as n1:
+        n1.follow(n1, term=1)
+        n1.watch_script = full_but_for_every_second_watch()
+        async with kvorum.open(target_of(n1), timeout=DEADLINE_SECONDS) as kv:
+            watches = [kv.watch(since=3, progress_interval=3600) for _ in range(12)]
+            assert [await watch.begin() for watch in watches] == [3] * 12
+            assert (n1.open_streams, n1.open_watches) == (4, 12)
 
 
 async def test_the_wait_behind_watches_that_begin_does_not_count_towards_the_timeout(

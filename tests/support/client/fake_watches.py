@@ -12,12 +12,13 @@ for progress.
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
+from itertools import cycle
 
 import grpc
 import grpc.aio
 
 from kvorum._base.protocol.status import to_status
-from kvorum.errors import KvorumError, NoLeader
+from kvorum.errors import KvorumError, NoLeader, Overloaded
 from kvorumpb.v1.command_pb2 import Record
 from kvorumpb.v1.watch_pb2 import (
     BeginWatch,
@@ -142,6 +143,11 @@ class WatchingNode(FakeNode):
                 self._queues[queue].discard(watch_id)
         if updates:
             queue.put_nowait(response)
+
+
+def full_but_for_every_second_watch() -> WatchScript:
+    has_room = cycle((True, False))
+    return lambda begin: as_asked(begin) if next(has_room) else [Overloaded("no room")]
 
 
 @asynccontextmanager
