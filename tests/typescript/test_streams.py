@@ -48,7 +48,14 @@ async def test_both_languages_have_the_same_entries_and_errors(
             assert await ts(f"{theirs}.last(2)", name=name) == newest[1:]
             for after, value in ((None, 2), (ids[1], 2), (ids[2], 3)):
                 assert (await ts(TAKE, name=name, after=after, count=1))[0][1] == value
-            for after in (ids[0], "x", "1-9", f"1{ids[2]}", f"1{ids[1]}"):
+            for after in (
+                ids[0],
+                "x",
+                "1-1-9",
+                ids[2].replace("-", "-1", 1),
+                f"1{ids[2]}",
+                f"1{ids[1]}",
+            ):
                 with pytest.raises(Thrown, match="STREAM_GAP"):
                     await ts(TAKE, name=name, after=after, count=1)
             await ts(f"{theirs}.delete()", name=name)

@@ -54,6 +54,8 @@ export class Watch<T = unknown>
 {
   /** The last revision that was reported completely. Pass it as `since` to continue there. */
   revision?: bigint;
+  /** Only for patterns: the time of the commit that the loop is reporting. */
+  logTimeMs = 0n;
   private readonly options: WatchOptions;
   private readonly closed = new AbortController();
   private stop?: AbortController;
@@ -183,7 +185,8 @@ export class Watch<T = unknown>
     }
   }
 
-  private decodeAll({ revision, changes }: Changes): Decoded<T> {
+  private decodeAll({ revision, logTimeMs, changes }: Changes): Decoded<T> {
+    this.logTimeMs = logTimeMs;
     const decoded: Decoded<T> = { revision, changes: [], errors: [] };
     for (const change of changes) {
       try {

@@ -13,7 +13,7 @@ from tests.conformance.with_tasks import concurrently, meanwhile
 async def test_a_stream_keeps_its_newest_entries_in_one_order(kv: KV) -> None:
     chat = Stream(kv, "chat:7", ttl=3600, max_length=4)
     ids = await concurrently(chat.append, range(6))
-    order = sorted(range(6), key=lambda value: int(ids[value].partition("-")[2]))
+    order = sorted(range(6), key=lambda value: int(ids[value].rpartition("-")[2]))
     assert [(one.id, one.value) for one in await chat.last(9)] == [(ids[n], n) for n in order[2:]]
     async for entry in chat.read(after=ids[order[1]]):
         assert entry.value == order[2]

@@ -9,6 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
+import kvorum
 from kvorum import KV, InvalidArgument, LimitExceeded, OperationFailed, RangeTooLarge, StreamGap
 from kvorum import limits as bounds
 from kvorum.patterns import Stream, StreamEntry, stream_names
@@ -95,12 +96,26 @@ async def test_a_live_reader_continues_with_the_next_stream_of_the_name(kv: KV) 
     assert await take(entries, 1) == ["new"]
 
 
-@pytest.mark.parametrize("after", ["x", "1", "0-0", "1-2", "2-1", "999-1", "1-1\n", "١-١"])  # noqa: RUF001 - other digits
-async def test_an_id_that_the_stream_has_not_given_is_refused(kv: KV, after: str) -> None:
+@pytest.mark.parametrize("form", ["x", "1-1", "0-{}-0", "1-{}-3", "2-{}-1", "1-{}0-1", "1-{}-1\n"])
+async def test_an_id_that_the_stream_has_not_given_is_refused(kv: KV, form: str) -> None:
     stream = Stream(kv, "s")
-    assert await stream.append(0) == "1-1"
+    revision, time_ms, number = (await stream.append(0)).split("-")
+    assert (revision, number) == ("1", "1")
+    await stream.append(1)
     with pytest.raises(StreamGap):
-        await anext(stream.read(after=after))
+        await anext(stream.read(after=form.format(time_ms)))
+
+
+async def test_an_id_of_a_lost_history_is_refused(kv: KV) -> None:
+    """After a return to older data, another entry gets the same revision and number."""
+    async with kvorum.open("memory:") as earlier:
+        lost = await Stream(earlier, "s").append("lost")
+    await advance(kv, 1)
+    stream = Stream(kv, "s")
+    assert (await stream.append("unseen")).split("-")[::2] == lost.split("-")[::2]
+    await stream.append("next")
+    with pytest.raises(StreamGap):
+        await anext(stream.read(after=lost))
 
 
 async def test_an_entry_that_somebody_has_deleted_is_no_silent_gap(kv: KV) -> None:

@@ -6,6 +6,7 @@ stream:NAME:{HASH}:state    the first and the last number, and the status. It ha
 """
 
 import re
+from datetime import datetime
 from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
@@ -19,7 +20,7 @@ STATE: Final = "state"
 
 _JSON: Final = codec_of("json")
 _DIGITS: Final = 19
-_ID: Final = re.compile("([1-9][0-9]{0,18})-([1-9][0-9]{0,17})")
+_ID: Final = re.compile("([1-9][0-9]{0,18})-([0-9]{1,19})-([1-9][0-9]{0,17})")
 
 
 def in_key(name: str) -> str:
@@ -54,15 +55,21 @@ def numbers_of(state: Entry[bytes]) -> range:
 
 
 class Position(NamedTuple):
-    """The parts of an ID. The revision tells apart the entries of streams with the same name."""
+    """The parts of an ID. The commit tells apart the entries of streams with the same name."""
 
     revision: int
+    time_ms: int
+    """A store that returns to snapshots of its volumes uses revisions again, but at later times."""
     number: int
+
+    @classmethod
+    def of(cls, revision: int, at: datetime, number: int) -> Position:
+        return cls(revision, round(at.timestamp() * 1000), number)
 
     @classmethod
     def parse(cls, id: str) -> Position | None:
         found = _ID.fullmatch(id)
-        return None if found is None else cls(int(found[1]), int(found[2]))
+        return None if found is None else cls(*map(int, found.groups()))
 
     def __str__(self) -> str:
-        return f"{self.revision}-{self.number}"
+        return f"{self.revision}-{self.time_ms}-{self.number}"

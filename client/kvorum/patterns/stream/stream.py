@@ -158,7 +158,7 @@ class Stream(Generic[T]):
         """Add an entry, and return its ID. Raises `StreamEnded` after the block of a writer."""
         change = self._kv.atomic().append(self._prefix, value, **self._options, type=self._codec)
         result = await change.commit(timeout=timeout)
-        return str(Position(result.revision, result.results[0]))
+        return str(Position.of(result.revision, result.at, result.results[0]))
 
     def append_to(self, transaction: Adding, value: T) -> None:
         """Append as a part of a transaction: `kv.atomic()` or an attempt of `kv.transaction()`."""
@@ -206,7 +206,7 @@ class Stream(Generic[T]):
             with suppress(Compacted):
                 async with aclosing(self._follow(position)) as records:
                     async for record, number in records:
-                        position = Position(record.revision, number)
+                        position = Position.of(record.revision, record.updated_at, number)
                         yield self._entry(record, number)
                 return
 
@@ -323,7 +323,7 @@ class Stream(Generic[T]):
                     break
                 if after is None or expected != after.number:
                     yield record, expected
-                elif record.revision != after.revision:
+                elif Position.of(record.revision, record.updated_at, expected) != after:
                     raise self._foreign(after)
                 expected += 1
         if expected != numbers.stop:
@@ -331,7 +331,8 @@ class Stream(Generic[T]):
 
     def _entry(self, record: Entry[bytes], number: int) -> StreamEntry[T]:
         value = decode_value(record.value, self._codec, record.key)
-        return StreamEntry(str(Position(record.revision, number)), value, record.updated_at)
+        position = Position.of(record.revision, record.updated_at, number)
+        return StreamEntry(str(position), value, record.updated_at)
 
     def _foreign(self, after: Position) -> StreamGap:
         return self._gap(f"has no entry {after}: this ID is of an earlier or another stream")

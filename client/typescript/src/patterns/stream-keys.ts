@@ -4,17 +4,29 @@ import { clientError } from "../errors.js";
 
 const DIGITS = 19;
 
-export type Stored = { key: Buffer; value: Buffer; revision: bigint };
+export type Stored = { key: Buffer; value: Buffer; revision: bigint; updateTimeMs: bigint };
 /** `last` is one less than `first` if the stream has no entries. */
 export type State = { first: number; last: number; status: "open" | "writing" | "ended" };
-/** The parts of an ID. The revision tells apart the entries of streams with the same name. */
-export type Position = { revision: bigint; number: number };
+/**
+ * The parts of an ID. The commit tells apart the entries of streams with the same name. A store that
+ * returns to snapshots of its volumes uses revisions again, but at later times.
+ */
+export type Position = { revision: bigint; timeMs: bigint; number: number };
 
-export const stateOf = (record: Stored) => entryOf<State>(record).value;
+export const stateOf = (record: Omit<Stored, "updateTimeMs">) => entryOf<State>(record).value;
+
+export const idOf = ({ revision, timeMs, number }: Position) => `${revision}-${timeMs}-${number}`;
+
+export const positionOf = ({ revision, updateTimeMs }: Stored, number: number): Position => ({
+  revision,
+  timeMs: updateTimeMs,
+  number,
+});
 
 export function parseId(id: string): Position | undefined {
-  const found = /^([1-9]\d{0,18})-([1-9]\d{0,17})$/.exec(id);
-  return found ? { revision: BigInt(found[1]), number: Number(found[2]) } : undefined;
+  const found = /^([1-9]\d{0,18})-(\d{1,19})-([1-9]\d{0,17})$/.exec(id);
+  if (!found) return undefined;
+  return { revision: BigInt(found[1]), timeMs: BigInt(found[2]), number: Number(found[3]) };
 }
 
 export class StreamKeys {

@@ -32,7 +32,7 @@ export async function* follow(
         if (key.equals(keys.owner)) hasLostOwner = !value && status === "writing";
         else if (!value) continue;
         else if (key.equals(keys.state)) status = stateOf({ key, value, revision }).status;
-        else yield [{ key, value, revision }, keys.numberOf(key)];
+        else yield [{ key, value, revision, updateTimeMs: watch.logTimeMs }, keys.numberOf(key)];
       }
       if (hasLostOwner || status === "ended") break;
     }
@@ -78,7 +78,8 @@ async function* stored(
     for (const record of page.records) {
       if (keys.numberOf(record.key) !== expected) throw keys.gap(`has lost its entry ${expected}`);
       if (expected !== after?.number) yield [record, expected];
-      else if (record.revision !== after.revision) throw foreign();
+      else if (record.revision !== after.revision || record.updateTimeMs !== after.timeMs)
+        throw foreign();
       expected++;
     }
     pageToken = page.nextPageToken;

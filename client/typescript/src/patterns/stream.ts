@@ -16,7 +16,7 @@ import type { Kvorum } from "../client.js";
 import { decode, encode, MAX_PAGE_RECORDS, prefixRange, toJson, valueType } from "../encoding.js";
 import { hasReason } from "../errors.js";
 import { following } from "../signals.js";
-import { parseId, type Stored, StreamKeys, stateOf } from "./stream-keys.js";
+import { idOf, parseId, positionOf, type Stored, StreamKeys, stateOf } from "./stream-keys.js";
 import { follow, newest } from "./stream-reader.js";
 import { StreamWriter } from "./stream-writer.js";
 
@@ -60,8 +60,8 @@ export class Stream<T = unknown> {
   /** Adds an entry, and returns its ID. After the end of a writer, the reason is STREAM_ENDED. */
   async append(value: T, ...rest: Rest<CallOptions>): Promise<string> {
     const operations = [{ append: this.appending([this.encode(value)]) }];
-    const { revision, results } = await this.kv.within(...rest).txn({ operations });
-    return `${revision}-${results[0].append!.last}`;
+    const { revision, logTimeMs, results } = await this.kv.within(...rest).txn({ operations });
+    return idOf({ revision, timeMs: logTimeMs, number: Number(results[0].append!.last) });
   }
 
   /** Appends with the commit of `kv.atomic()` or `kv.transaction()`. */
@@ -156,7 +156,7 @@ export class Stream<T = unknown> {
         try {
           for await (const [record, number] of follow(this.kv, this.keys, position, stop.signal)) {
             stop.signal.throwIfAborted();
-            position = { revision: record.revision, number };
+            position = positionOf(record, number);
             yield this.entryOf(record, number);
           }
           return;
@@ -180,6 +180,6 @@ export class Stream<T = unknown> {
   }
 
   private entryOf(record: Stored, number: number): StreamEntry<T> {
-    return { id: `${record.revision}-${number}`, value: decode(record, this.options.type) as T };
+    return { id: idOf(positionOf(record, number)), value: decode(record, this.options.type) as T };
   }
 }
