@@ -5,6 +5,7 @@ from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from typing import Any
+from unittest.mock import patch
 
 import flask
 import pytest
@@ -14,6 +15,8 @@ from django.test import override_settings
 from flask_caching import Cache
 from flask_session import Session
 
+from kvorum import KV
+from kvorum._base.protocol.operations import is_renewal
 from kvorum.integrations.cachelib import KvorumCache
 from kvorum.integrations.django_sessions import SessionStore
 from tests.integrations import django_site
@@ -234,3 +237,11 @@ def test_only_their_own_cache_clears_the_sessions_of_django(alias: str) -> None:
         assert (caches["default"].get(copy), stored(DjangoRequest, key)) == (None, {USER: "ann"})
         caches[alias].clear()
         assert bool(stored(DjangoRequest, key)) is (alias == "default")
+
+
+def test_a_poll_lacks_the_priority_of_a_renewal(begin: Begin) -> None:
+    """A spike of polls would otherwise keep all other writes waiting."""
+    poll = begin(create(begin, {USER: "ann"}))
+    with patch.object(KV, "_commit", autospec=True, side_effect=KV._commit) as commit:
+        poll.finish()
+    assert [is_renewal(one.args[1]) for one in commit.call_args_list] == [False]

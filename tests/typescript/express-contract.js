@@ -291,6 +291,8 @@ for (const resave of [true, false]) {
     await visit();
     await visit(assign({ a: 1 }));
     assert.deepEqual(spies.map((spy) => spy.callCount()), [2, 2]);
+    // A touch with a check for equality would have the priority of a lock's renewal.
+    assert.ok(spies[1].calls[0].arguments[0].checks.every((check) => check.comparison));
   });
 }
 

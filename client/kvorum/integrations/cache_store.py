@@ -371,15 +371,16 @@ class CacheStore:
                 return kv.persist(name, timeout=self._timeout)
             return kv.touch(name, lifetime, timeout=self._timeout)
 
-        def renew_unchanged(kv: SyncKV) -> bool:
-            atomic = kv.atomic().check(name, revision=revision)
+        def renew_unchanged(seen: int, kv: SyncKV) -> bool:
+            # With "==", this would overtake all waiting writes, like the renewal of a lock.
+            atomic = kv.atomic().check(name, revision=seen + 1, compare="<")
             atomic = atomic.persist(name) if lifetime is None else atomic.touch(name, lifetime)
             with suppress(Conflict):
-                atomic.commit(timeout=self._timeout)
-                return True
+                return bool(atomic.commit(timeout=self._timeout).results[0])
             return False
 
-        return self._run_for(key, renew if revision is None else renew_unchanged, False)
+        work = renew if revision is None else partial(renew_unchanged, revision)
+        return self._run_for(key, work, False)
 
     def increment(
         self,

@@ -15,6 +15,7 @@ import { positive, text, wrongType } from "./arguments.js";
 import type { Kvorum } from "./client.js";
 import { below, checkName, sha256, toJson, utf8 } from "./encoding.js";
 import { hasReason } from "./errors.js";
+import { Check_Comparison } from "./generated/kvorumpb/v1/command.js";
 import { holdResponse } from "./held-response.js";
 import { entriesOf } from "./patterns/sessions.js";
 import { inTurn } from "./patterns/turns.js";
@@ -401,14 +402,19 @@ class Sessions {
     const save = isSame
       ? { touch: { key, ttlMs } }
       : { put: { key, value, ttlMs, metadata: utf8(user) } };
-    const { succeeded, revision } = await this.kv.txn({
+    // After a check for equality, it would overtake all waiting writes, like the renewal of a lock.
+    const unchanged = ({ revision }: Seen) =>
+      isSame && !user
+        ? { key, revision: revision + 1n, comparison: Check_Comparison.LESS }
+        : { key, revision };
+    const { succeeded, revision, results } = await this.kv.txn({
       checks: [
-        ...(seen ? [{ key, revision: seen.revision }] : []),
+        ...(seen ? [unchanged(seen)] : []),
         ...(seen?.user ? [{ key: life, exists: true }] : []),
       ],
       operations: [save, ...login()],
     });
-    if (!succeeded) return undefined;
+    if (!succeeded || (isSame && !results[0].touch!.touched)) return undefined;
     return isSame ? seen : { id, value, revision, user };
   }
 

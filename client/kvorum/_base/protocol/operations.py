@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from kvorumpb.v1.command_pb2 import KeyRange, Operation, RateLimit, Transaction
+from kvorumpb.v1.command_pb2 import Check, KeyRange, Operation, RateLimit, Transaction
 from kvorumpb.v1.kv_pb2 import Call
 
 
@@ -60,7 +60,9 @@ def is_renewal(call: Call) -> bool:
     if not call.HasField("txn") or len((transaction := call.txn.transaction).operations) != 1:
         return False
     name = transaction.operations[0].WhichOneof("operation")
-    return name == "renew_lease" or (name == "touch" and bool(transaction.checks))
+    if name == "touch":  # Web sessions check for "<", so that a spike of polls gets no priority.
+        return any(check.comparison == Check.EQUAL for check in transaction.checks)
+    return name == "renew_lease"
 
 
 def is_forwardable_write(call: Call) -> bool:
