@@ -93,7 +93,8 @@ def test_there_is_a_flag_for_every_setting(started: list[NodeConfig]) -> None:
         "log_format": "json",
     }
     # Test both settings that exclude each other.
-    without_cluster = {"join", *(name for name in NodeConfig.model_fields if "bootstrap" in name)}
+    without_cluster = {name for name in NodeConfig.model_fields if "bootstrap" in name}
+    without_cluster |= {"join", "creation_permit"}
     assert {*values, *without_cluster} == set(NodeConfig.model_fields)
     flags = [
         part
