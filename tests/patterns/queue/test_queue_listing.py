@@ -115,7 +115,7 @@ async def test_waiting_jobs_are_found_without_reading_all_delayed_ones(
         await queue.put(number, delay=60 if number else None)
     with counting(memory) as trips:
         assert [job.value for job in (await queue.jobs("waiting")).jobs] == [0]
-        assert len(trips.requests) == 5  # running, delayed, parked, ready, and the records
+        assert len(trips.requests) == 6  # running, delayed, parked, ready, groups, and the records
 
 
 async def test_a_list_decodes_no_value(memory: KV) -> None:
