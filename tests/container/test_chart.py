@@ -403,8 +403,11 @@ def test_a_subchart_is_installed_and_restored_after_the_loss_of_all_volumes(
         kubectl -n store create job now --from cronjob/store-kvorum-backup
         kubectl -n store wait job/now --for condition=Complete --timeout 5m
         kubectl -n store logs job/now
-        kubectl -n store delete pvc/data-store-kvorum-0 pod/store-kvorum-0
     """)
+    # The permit of the installation ends only when the caches of the DNS have expired.
+    lookup = "kubectl -n store exec store -- getent hosts store-kvorum-permit.store.svc"
+    wait_for(lambda: plane.run(lookup).returncode == 2, seconds=300)
+    plane.must("kubectl -n store delete pvc/data-store-kvorum-0 pod/store-kvorum-0")
     log = "kubectl -n store logs store-kvorum-0"
     wait_for(lambda: "creates an empty one only while" in plane.run(log).stdout, seconds=300)
 
