@@ -56,14 +56,13 @@ async def test_a_wrong_argument_changes_nothing(example: Path, node: SecuredNode
         assert await kv.get_value("a") == [{}] * 4
 
 
-async def test_a_list_is_complete_or_throws(example: Path, node: SecuredNode) -> None:
+async def test_a_list_is_complete(example: Path, node: SecuredNode) -> None:
     async with both(example, node) as (kv, ts):
         await batch_put(kv, {f"a:{n}": n for n in range(101)})
         for options, count in {"": 101, "cursor: undefined": 100, "limit: 5": 5}.items():
             assert await ts(f"(await kv.list({{prefix: 'a:', {options}}})).entries.length") == count
         await batch_put(kv, {f"a:{n}": "a" * 2**20 for n in range(4)})
-        with pytest.raises(Thrown, match="use scan"):
-            await ts("kv.list({prefix: 'a:'})")
+        assert await ts("(await kv.list({prefix: 'a:'})).entries.length") == 101
 
 
 async def test_the_small_calls(example: Path, node: SecuredNode) -> None:

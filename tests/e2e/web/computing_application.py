@@ -13,7 +13,7 @@ cache = Cache(kv, "pages", ttl=600, on_unavailable="compute")
 application = Flask(__name__)
 
 
-@cache.cached()
+@cache.cached(ignore=["g"])  # It only counts the computations.
 def title(name: str) -> str:
     g.computations += 1
     return name.title()
