@@ -61,7 +61,8 @@ class LongTransfers(Simulation):
         self.tick_us = SECOND
         self.sync_us = self.busy_us = SECOND // 100
         self.network.calm(mean_delay_us=SECOND // 20)
-        self.log_max_bytes, self.log_max_entries = 1000, 1_000_000
+        # A follower that has just caught up can lack the writes of one election timeout.
+        self.log_max_bytes, self.log_max_entries = 2000, 1_000_000
         self.history_seconds = 50.0
         # One entry in each round trip makes the replay slow.
         self.settings = replace(self.settings, max_append_bytes=1, max_inflight_messages=1)

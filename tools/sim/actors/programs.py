@@ -328,6 +328,8 @@ class CheckedBackend:
 class Feed:
     """A watch that ends before it has reported a change."""
 
+    quiet = 0, 0
+
     def __init__(self, program: Program, revision: int) -> None:
         self._program = program
         self._revision = revision
@@ -335,7 +337,8 @@ class Feed:
     async def begin(self) -> int:
         return self._revision
 
-    async def next(self) -> Changes:
+    async def next(self, *, progress: bool) -> Changes:
+        del progress
         await self._program.rest()
         raise Compacted("the store forgets everything")
 
