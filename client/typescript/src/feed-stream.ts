@@ -38,7 +38,7 @@ export interface StreamOwner {
 }
 
 export class FeedStream {
-  /** True if the node has ended a watch that may continue, and has begun none since. */
+  /** True if the node has ended a watch that may continue, and none began or closed since. */
   hasRefused = false;
   private readonly call: ClientDuplexStream<WatchRequest, WatchResponse>;
   private readonly feeds = new Map<bigint, Feed>();
@@ -87,8 +87,9 @@ export class FeedStream {
     return new Promise((resolve) => (this.awaited = { feeds: new Set(feeds), resolve }));
   }
 
-  /** Ends the watch on the node. */
+  /** Ends the watch on the node, which has room for another one then. */
   remove(feed: Feed): void {
+    this.hasRefused = false;
     this.send({ end: { watchId: feed.id } });
     this.detach(feed);
   }

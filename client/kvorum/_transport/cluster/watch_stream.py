@@ -77,7 +77,7 @@ class WatchStream:
     def __init__(self, watches: ClusterWatches, route: Route, timeout_seconds: float) -> None:
         self.route: Final = route
         self.has_refused = False
-        """True if the node has ended a watch that may continue, and has begun none since."""
+        """True if the node has ended a watch that may continue, and none began or closed since."""
         self._watches = watches
         self._timeout_seconds = timeout_seconds
         self._ids = count(1)
@@ -115,7 +115,8 @@ class WatchStream:
         await self._settled.wait()
 
     def remove(self, feed: ClusterFeed) -> None:
-        """End the watch on the node."""
+        """End the watch on the node, which has room for another one then."""
+        self.has_refused = False
         self._send(WatchRequest(end=EndWatch(watch_id=feed.id)))
         self._detach(feed)
 
