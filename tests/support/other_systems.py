@@ -13,13 +13,13 @@ import subprocess
 import sys
 import time
 import traceback
-from asyncio import SelectorEventLoop
+from asyncio import AbstractEventLoop, SelectorEventLoop
 from collections.abc import Callable
 from contextlib import nullcontext
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
-from typing import Any, NoReturn
+from typing import Any
 
 OPEN_MAX = 10_240
 F_FULLFSYNC = 51
@@ -85,9 +85,6 @@ def imitate_windows() -> None:
             return False
         return True
 
-    def not_implemented(*_: object) -> NoReturn:
-        raise NotImplementedError
-
     import_module("psutil")  # Its part for Linux needs some of the following modules.
     missing = "fcntl resource termios tty pty pwd grp readline uvloop"
     modules: dict[str, Any] = sys.modules
@@ -100,7 +97,7 @@ def imitate_windows() -> None:
         request_stop=lambda _: False,
     )
     for method in ("add_signal_handler", "add_reader", "add_writer"):
-        setattr(SelectorEventLoop, method, not_implemented)
+        setattr(SelectorEventLoop, method, getattr(AbstractEventLoop, method))
     vars(os).update(replace=_unless_open(os.replace), unlink=_unless_open(os.unlink))
     _remove(ONLY_LINUX)
     _remove(ONLY_UNIX)

@@ -220,7 +220,7 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
 
 def loops_watch_sockets() -> bool:
     """Return False on Windows, whose usual event loop has no `add_reader`."""
-    return _UsualLoop.add_reader is asyncio.SelectorEventLoop.add_reader
+    return _UsualLoop.add_reader is not asyncio.AbstractEventLoop.add_reader
 
 
 def _selector_without_gevent() -> Any:
