@@ -204,6 +204,8 @@ async def test_wrong_groups_are_refused(memory: KV, group: Any) -> None:
 async def test_the_cost_of_a_job_depends_on_no_other_groups(
     memory: KV, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # Each second, a worker would admit more jobs ahead of those that this test finishes.
+    monkeypatch.setattr("kvorum.patterns.queue.search._FRESH_SECONDS", 600.0)
     carry, rows = memory._backend.call, list[int]()
 
     async def call(call: Call, *, timeout_seconds: float) -> Reply:
