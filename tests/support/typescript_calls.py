@@ -14,7 +14,7 @@ ADD = """kv.txn({operations: [{add: {key: Buffer.from('a:'), amount: 1n}}]})
 
 COUNTING = """(async () => {
     const { Client } = (await import("@grpc/grpc-js")).default;
-    const { Channel } = await import("../channel.js");
+    const { Channel } = await import("../transport/channel.js");
     Object.assign(globalThis, { attempts: [], messages: 0, openStreams: 0 });
     const { attempt } = Channel.prototype, { makeBidiStreamRequest } = Client.prototype;
     Channel.prototype.attempt = async function (...given) {

@@ -1,6 +1,6 @@
 // The build fails if the compiler accepts one of these calls. They never run.
-import type { Kvorum } from "../client.js";
-import type { FeatureFlags } from "../patterns/feature-flags.js";
+import type { Kvorum } from "../calls/client.js";
+import type { FeatureFlags } from "../patterns/flags/feature-flags.js";
 import type { RateLimiter } from "../patterns/rate-limiter.js";
 
 declare const kv: Kvorum;

@@ -1,12 +1,12 @@
 // Checks the example against the test vectors, whose path is the argument, and checks its parsers.
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
-import { below, escapePart, fromJson, toJson, unescapePart } from "../encoding.js";
-import { complete } from "../options.js";
-import { partitionOf } from "../partitions.js";
-import { storedTag } from "../patterns/cache.js";
-import { indexValue } from "../patterns/collection.js";
-import { evaluate } from "../patterns/flags.js";
+import { below, escapePart, fromJson, toJson, unescapePart } from "../base/encoding.js";
+import { complete } from "../transport/options.js";
+import { partitionOf } from "../base/partitions.js";
+import { storedTag } from "../patterns/cache/cache.js";
+import { indexValue } from "../patterns/collection/collection.js";
+import { evaluate } from "../patterns/flags/flags.js";
 import { keysOf, tokenOf } from "../patterns/sessions.js";
 
 const vectors = JSON.parse(readFileSync(process.argv[2], "utf8"), (_, value) =>

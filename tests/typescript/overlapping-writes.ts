@@ -1,6 +1,6 @@
 // Starts rounds of overlapping writes to a few keys, and compares the store with a Map.
 import assert from "node:assert/strict";
-import type { Kvorum } from "../client.js";
+import type { Kvorum } from "../calls/client.js";
 import { batchGet, batchPut } from "../patterns/batch.js";
 
 const KEYS = ["o:a:1", "o:a:2", "o:b:1", "o:b:2"];

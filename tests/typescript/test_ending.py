@@ -72,7 +72,7 @@ async def test_close_says_which_of_the_ended_writes_may_be_applied(
     """The stream drops all calls. The large put waits for the small one, and is never sent."""
     async with both(example, node) as (_, ts):
         outcomes = await ts("""(async () => {
-            const { Session } = await import("../session.js");
+            const { Session } = await import("../transport/session.js");
             do await kv.put("a", 1); while (!kv.connection.nodes.current.report);
             Session.prototype.send = () => () => {};
             const writes = [kv.put("a", 2), kv.put("a", "x".repeat(1e5))];

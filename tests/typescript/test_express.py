@@ -124,7 +124,8 @@ async def test_the_shared_vectors(site: Path) -> None:
     (site / "vectors.js").write_text("""
         import assert from "node:assert/strict";
         import vectors from "./session_merges.json" with { type: "json" };
-        const module = new URL("session-merge.js", import.meta.resolve("kvorum"));
+        const path = "integrations/express-session/session-merge.js";
+        const module = new URL(path, import.meta.resolve("kvorum"));
         const { LoginFields } = await import(module);
         for (const { name, login_fields, user_field, seen, own, stored, result } of vectors) {
           const logins = new LoginFields(login_fields, user_field);

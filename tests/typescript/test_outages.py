@@ -18,7 +18,7 @@ from tests.support.typescript_calls import COUNTING, until_streaming
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 SILENCE = """(async () => {
-    const { Channel } = await import("../channel.js"), { attempt } = Channel.prototype;
+    const { Channel } = await import("../transport/channel.js"), { attempt } = Channel.prototype;
     const held = new Promise((resolve) => (globalThis.release = resolve));
     Channel.prototype.attempt = async function (...given) {
         await held;
@@ -132,7 +132,7 @@ async def test_close_leaves_only_writes_in_doubt(example: Path, node: SecuredNod
     async with both(example, node) as (_, ts):
         program = """(async () => {
             await kv.put('a', 1);
-            const { Session } = await import('../session.js');
+            const { Session } = await import('../transport/session.js');
             Session.prototype.flush = () => {};
             const calls = [kv.get('a'), kv.put('a', 1)].map((call) => call.catch((error) => error));
             await new Promise(setImmediate);

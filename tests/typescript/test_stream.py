@@ -38,7 +38,7 @@ async def test_the_table_has_the_rows_of_python(example: Path) -> None:
     events = [event for event in Event if event is not Event.TOO_STALE]
     cases = list(product(events, (State.SENT, State.RESENT)))
     program = f"""
-        import {{ decide }} from "./dist/transitions.js";
+        import {{ decide }} from "./dist/transport/transitions.js";
         const cases = {json.dumps([(event.name, state.name) for event, state in cases])};
         console.log(cases.map((one) => decide(...one)).join(" "));
     """
@@ -58,9 +58,9 @@ async def test_errors_are_the_same_events_as_in_python(example: Path) -> None:
     cases = [*(kind("text") for kind in kinds), too_long]
     packed = [to_status(error).SerializeToString().hex() for error in cases]
     program = f"""
-        import {{ errorOfReply, KvorumError }} from "./dist/errors.js";
+        import {{ errorOfReply, KvorumError }} from "./dist/base/errors.js";
         import {{ Status }} from "./dist/generated/google/rpc/status.js";
-        import {{ eventOf }} from "./dist/transitions.js";
+        import {{ eventOf }} from "./dist/transport/transitions.js";
         for (const hex of {json.dumps(packed)}) {{
             const failure = errorOfReply(Status.decode(Buffer.from(hex, "hex")));
             console.log(eventOf(new KvorumError(failure)));

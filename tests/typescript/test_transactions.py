@@ -106,7 +106,7 @@ async def test_concurrent_changes_all_count(example: Path, node: SecuredNode) ->
 
 async def test_each_change_of_what_was_read_is_a_conflict(example: Path, node: SecuredNode) -> None:
     attempts = """(async (count = 0) => {
-        const { outsideTransaction } = await import('../transaction-guard.js');
+        const { outsideTransaction } = await import('../base/transaction-guard.js');
         await kv.transaction(async (txn) => {
             await txn.get('absent');
             await txn.list({prefix: 'p:', limit: 2});
@@ -233,7 +233,7 @@ async def test_lists_are_whole_at_one_revision(example: Path, node: SecuredNode)
     """The last key is deleted after the first message of each list, and then written again."""
     run = """(async () => {
         const { list } = Object.getPrototypeOf(kv), sizes = [];
-        const { outsideTransaction } = await import("../transaction-guard.js");
+        const { outsideTransaction } = await import("../base/transaction-guard.js");
         kv.list = async function (request, ...rest) {
             if (request?.pageToken) await outsideTransaction(() => kv.delete("k:5"));
             return list.call(this, request, ...rest);

@@ -23,7 +23,7 @@ three_nodes = shared.three_nodes
 ROUND = "(await import('./overlapping-writes.js')).round(kv, seed)"
 
 HOLDING = """(async () => {
-    const { Channel } = await import("../channel.js"), { attempt } = Channel.prototype;
+    const { Channel } = await import("../transport/channel.js"), { attempt } = Channel.prototype;
     const held = new Promise((resolve) => (globalThis.release = resolve));
     Channel.prototype.attempt = async function (method, route, ms) {
         if (route.bytes.length > 1e5) await held;
@@ -143,7 +143,8 @@ async def test_unary_writes_overlap_only_with_the_same_effect_on_their_common_ke
     """With partitions, a write has an RPC of its own, unless it follows another one."""
     async with both(example, node, partitions=2) as (_, ts):
         overlaps = await ts("""(async () => {
-            const { Channel } = await import("../channel.js"), { attempt } = Channel.prototype;
+            const { Channel } = await import("../transport/channel.js");
+            const { attempt } = Channel.prototype;
             let [open, most] = [0, 0];
             Channel.prototype.attempt = function (...given) {
                 if (given[1].stream) return attempt.apply(this, given);
@@ -179,7 +180,7 @@ async def test_a_waiting_write_does_not_wait_for_the_timeouts_of_later_calls(
     tls, token = {"ca": node.certificates.tls().ca}, node.tokens["administrator"]
     async with connected(example, addresses=[node.address], tls=tls, token=token) as ts:
         outcomes = await ts("""(async () => {
-            const { Channel } = await import("../channel.js"), answers = [];
+            const { Channel } = await import("../transport/channel.js"), answers = [];
             const turn = () => new Promise((resolve) => setImmediate(resolve));
             const succeed = (answer) => answer({response: {result: {revision: 1n}}});
             await kv.put("key", 0);
@@ -207,8 +208,8 @@ async def test_a_waiting_write_gets_the_error_of_an_outage(
     """The only attempt of the first put fails when the time of both puts is over."""
     async with both(example, node) as (_, ts):
         program = """(async () => {
-            const { Channel } = await import("../channel.js");
-            const { serviceError } = await import("../errors.js");
+            const { Channel } = await import("../transport/channel.js");
+            const { serviceError } = await import("../base/errors.js");
             const { status } = (await import("@grpc/grpc-js")).default;
             const failure = serviceError(status[reason], "an outage");
             await kv.put("key", 0);
@@ -228,9 +229,10 @@ async def test_a_write_behind_a_retried_one_has_its_whole_timeout(
     """The clock of the client jumps to nine tenths of the timeout during the retry."""
     async with both(example, node) as (kv, ts):
         await ts("""(async () => {
-            const { Channel } = await import("../channel.js"), { attempt } = Channel.prototype;
-            const { serviceError } = await import("../errors.js");
-            const { performance: clock } = await import("../timers.js");
+            const { Channel } = await import("../transport/channel.js");
+            const { attempt } = Channel.prototype;
+            const { serviceError } = await import("../base/errors.js");
+            const { performance: clock } = await import("../base/timers.js");
             const now = clock.now.bind(clock);
             await kv.put("key", 0);
             kv.connection.timeoutMs = 1_000_000;
@@ -272,8 +274,9 @@ async def test_a_touch_does_not_overtake_a_retried_write(example: Path, node: Se
         await ts("kv.put('a', 0)")
         for key, earlier in [("a", "kv.touch(key, 1e6)"), ("b", "kv.atomic().add(key).commit()")]:
             program = """(async () => {
-                const { Channel } = await import("../channel.js"), { attempt } = Channel.prototype;
-                const failure = (await import("../errors.js")).serviceError(14, "an outage");
+                const { Channel } = await import("../transport/channel.js");
+                const { attempt } = Channel.prototype;
+                const failure = (await import("../base/errors.js")).serviceError(14, "an outage");
                 Channel.prototype.attempt = () => {
                     Channel.prototype.attempt = attempt;
                     return new Promise((resolve) => setTimeout(resolve, 100, {failure}));

@@ -1,20 +1,25 @@
 // The public names of the package.
-import { takeBackRequire } from "./bundled-require.js";
+import { takeBackRequire } from "./base/bundled-require.js";
 
-export type { CallOptions } from "./arguments.js";
-export type { Atomic } from "./atomic.js";
-export type { Change } from "./change.js";
-export { Kvorum, type ListOptions, type Page } from "./client.js";
-export { type Entry, fromJson, prefixRange, toJson, utf8 } from "./encoding.js";
-export { KvorumError } from "./errors.js";
-export { expressStore, type ExpressStoreOptions } from "./express-store.js";
-export type { Options } from "./options.js";
+export type { CallOptions } from "./base/arguments.js";
+export type { Atomic } from "./calls/atomic.js";
+export type { Change } from "./calls/change.js";
+export { Kvorum, type ListOptions, type Page } from "./calls/client.js";
+export { type Entry, fromJson, prefixRange, toJson, utf8 } from "./base/encoding.js";
+export { KvorumError } from "./base/errors.js";
+export { expressStore, type ExpressStoreOptions } from "./integrations/express-session/store.js";
+export type { Options } from "./transport/options.js";
 export { batchDelete, batchGet, BatchInterrupted, batchPut } from "./patterns/batch.js";
-export { Cache } from "./patterns/cache.js";
-export { Collection, type Index, type IndexRange, type IndexValue } from "./patterns/collection.js";
+export { Cache } from "./patterns/cache/cache.js";
+export {
+  Collection,
+  type Index,
+  type IndexRange,
+  type IndexValue,
+} from "./patterns/collection/collection.js";
 export { Counter } from "./patterns/counter.js";
 export { Expiring } from "./patterns/expiring.js";
-export { FeatureFlags } from "./patterns/feature-flags.js";
+export { FeatureFlags } from "./patterns/flags/feature-flags.js";
 export {
   type Context,
   deleteFlag,
@@ -22,20 +27,20 @@ export {
   type Flag,
   readFlag,
   setFlag,
-} from "./patterns/flags.js";
-export type { FieldIndex } from "./patterns/index-definitions.js";
-export type { IndexType } from "./patterns/index-types.js";
-export { range } from "./patterns/index-values.js";
+} from "./patterns/flags/flags.js";
+export type { FieldIndex } from "./patterns/collection/index-definitions.js";
+export type { IndexType } from "./patterns/collection/index-types.js";
+export { range } from "./patterns/shared/index-values.js";
 export { type Held, Lock, type LockOptions } from "./patterns/lock.js";
 export { page } from "./patterns/pagination.js";
 export { type JobOptions, Queue } from "./patterns/queue.js";
 export { RateLimiter } from "./patterns/rate-limiter.js";
 export { SessionStore } from "./patterns/sessions.js";
-export { Stream, type StreamEntry } from "./patterns/stream.js";
-export type { StreamWriter } from "./patterns/stream-writer.js";
-export type { Transaction } from "./transaction.js";
-export { outsideTransaction } from "./transaction-guard.js";
-export { rateLimitStore } from "./rate-limit-store.js";
-export type { KeyChange, Revision, Watch, WatchOptions } from "./watch.js";
+export { Stream, type StreamEntry } from "./patterns/stream/stream.js";
+export type { StreamWriter } from "./patterns/stream/writer.js";
+export type { Transaction } from "./calls/transaction.js";
+export { outsideTransaction } from "./base/transaction-guard.js";
+export { rateLimitStore } from "./integrations/rate-limit-store.js";
+export type { KeyChange, Revision, Watch, WatchOptions } from "./calls/watch.js";
 
 takeBackRequire();

@@ -9,10 +9,10 @@ import {
   type OptionsOf,
   options,
   pairsOf,
-} from "../arguments.js";
-import { shareBetweenBundles } from "../bundles.js";
-import type { Kvorum } from "../client.js";
-import { decode, EXPIRY, expiry, toJson, utf8 } from "../encoding.js";
+} from "../base/arguments.js";
+import { shareBetweenBundles } from "../base/bundles.js";
+import type { Kvorum } from "../calls/client.js";
+import { decode, EXPIRY, expiry, toJson, utf8 } from "../base/encoding.js";
 
 type Item = { key: Buffer; value?: Buffer };
 

@@ -11,12 +11,12 @@ import {
   options,
   positive,
   type Rest,
-} from "../arguments.js";
-import { BOUNDS, boundsOf, type Change, include, type Part } from "../change.js";
-import type { Kvorum } from "../client.js";
-import { below, checkName, utf8 } from "../encoding.js";
-import { hasReason } from "../errors.js";
-import { checkTransaction, type Transaction } from "../transaction.js";
+} from "../base/arguments.js";
+import { BOUNDS, boundsOf, type Change, include, type Part } from "../calls/change.js";
+import type { Kvorum } from "../calls/client.js";
+import { below, checkName, utf8 } from "../base/encoding.js";
+import { hasReason } from "../base/errors.js";
+import { checkTransaction, type Transaction } from "../calls/transaction.js";
 
 const OPTIONS = options({
   /** Each ID has its own count. */

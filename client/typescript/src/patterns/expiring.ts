@@ -7,9 +7,9 @@ import {
   positive,
   type Rest,
   required,
-} from "../arguments.js";
-import type { Kvorum } from "../client.js";
-import { below, checkName, decode, escapePart, toJson, utf8 } from "../encoding.js";
+} from "../base/arguments.js";
+import type { Kvorum } from "../calls/client.js";
+import { below, checkName, decode, escapePart, toJson, utf8 } from "../base/encoding.js";
 
 const OPTIONS = options({ ttlMs: required(positive) });
 

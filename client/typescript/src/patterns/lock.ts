@@ -8,18 +8,25 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import { randomBytes } from "node:crypto";
 import { hostname } from "node:os";
-import { CALL, callable, checkClient, nonNegative, type OptionsOf, options } from "../arguments.js";
-import { positive, type Rest, text } from "../arguments.js";
-import { outsideTransaction } from "../transaction-guard.js";
-import { type Change, include } from "../change.js";
-import type { Kvorum } from "../client.js";
-import { escapePart, prefixRange, toJson, utf8 } from "../encoding.js";
-import { clientError, KvorumError } from "../errors.js";
+import {
+  CALL,
+  callable,
+  checkClient,
+  nonNegative,
+  type OptionsOf,
+  options,
+} from "../base/arguments.js";
+import { positive, type Rest, text } from "../base/arguments.js";
+import { outsideTransaction } from "../base/transaction-guard.js";
+import { type Change, include } from "../calls/change.js";
+import type { Kvorum } from "../calls/client.js";
+import { escapePart, prefixRange, toJson, utf8 } from "../base/encoding.js";
+import { clientError, KvorumError } from "../base/errors.js";
 import { Check_Comparison } from "../generated/kvorumpb/v1/command.js";
-import { keyOfPrefix, partitionOf } from "../partitions.js";
-import { following } from "../signals.js";
-import { clearTimeout, MAX_TIMER_MS, performance, setTimeout, sleep } from "../timers.js";
-import { Lease } from "./lease.js";
+import { keyOfPrefix, partitionOf } from "../base/partitions.js";
+import { following } from "../base/signals.js";
+import { clearTimeout, MAX_TIMER_MS, performance, setTimeout, sleep } from "../base/timers.js";
+import { Lease } from "./shared/lease.js";
 
 const LOCK = options({
   /** If its holder dies, the lock is free after this time. The default is 30 seconds. */

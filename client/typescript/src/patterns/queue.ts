@@ -1,15 +1,15 @@
 // Adds jobs to the queues whose workers run in Python, and cancels them.
 // docs/patterns/protocol.md has the keys.
 import { randomBytes } from "node:crypto";
-import { CALL, type CallOptions, checkClient, checkText, integer } from "../arguments.js";
-import { nonNegative, type OptionsOf, options, required, type Rest } from "../arguments.js";
-import { wrongType } from "../arguments.js";
-import { type Change, include } from "../change.js";
-import type { Kvorum } from "../client.js";
-import { escapePart, fromJson, toJson, utf8 } from "../encoding.js";
-import { hasReason } from "../errors.js";
-import { typeOf } from "../json.js";
-import { indexValue } from "./index-values.js";
+import { CALL, type CallOptions, checkClient, checkText, integer } from "../base/arguments.js";
+import { nonNegative, type OptionsOf, options, required, type Rest } from "../base/arguments.js";
+import { wrongType } from "../base/arguments.js";
+import { type Change, include } from "../calls/change.js";
+import type { Kvorum } from "../calls/client.js";
+import { escapePart, fromJson, toJson, utf8 } from "../base/encoding.js";
+import { hasReason } from "../base/errors.js";
+import { typeOf } from "../base/json.js";
+import { indexValue } from "./shared/index-values.js";
 
 const checkKey = (key: string) => {
   if (!utf8(key).length) throw new RangeError("the key of a job cannot be empty");

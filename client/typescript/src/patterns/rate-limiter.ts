@@ -1,12 +1,18 @@
 // Allows each identifier `limit` events in a window, for all programs together.
 import { randomBytes } from "node:crypto";
-import { type CallOptions, checkClient, choice, type OptionsOf, options } from "../arguments.js";
-import { integer, positive, required, type Rest, text, withoutIndex } from "../arguments.js";
-import { type Change, include } from "../change.js";
-import type { Kvorum } from "../client.js";
-import { below, checkName, utf8 } from "../encoding.js";
+import {
+  type CallOptions,
+  checkClient,
+  choice,
+  type OptionsOf,
+  options,
+} from "../base/arguments.js";
+import { integer, positive, required, type Rest, text, withoutIndex } from "../base/arguments.js";
+import { type Change, include } from "../calls/change.js";
+import type { Kvorum } from "../calls/client.js";
+import { below, checkName, utf8 } from "../base/encoding.js";
 import { RateLimit_Algorithm } from "../generated/kvorumpb/v1/command.js";
-import { refuseComputedWindow } from "./computed-windows.js";
+import { refuseComputedWindow } from "./shared/computed-windows.js";
 
 const ALGORITHMS = {
   sliding_log: RateLimit_Algorithm.SLIDING_LOG,

@@ -1,0 +1,145 @@
+// Appends the entries of a stream in batches, and ends it.
+//
+// Only one commit is under way at a time, and none follows a failed one. The stored entries are
+// therefore always a beginning of those that the program has appended.
+import { randomBytes } from "node:crypto";
+import { hostname } from "node:os";
+import type { Kvorum } from "../../calls/client.js";
+import { toJson } from "../../base/encoding.js";
+import { clientError, type KvorumError } from "../../base/errors.js";
+import {
+  AppendOperation_Status as Status,
+  type DeepPartial,
+  type Operation,
+} from "../../generated/kvorumpb/v1/command.js";
+import { performance } from "../../base/timers.js";
+import { Lease } from "../shared/lease.js";
+import type { StreamKeys } from "./keys.js";
+
+/** `append` waits while this much is not sent yet. */
+const BATCH_ENTRIES = 1_000;
+const BATCH_BYTES = 1 << 20;
+
+type Source<T> = {
+  encode(value: T): Buffer;
+  appending(values: Buffer[]): { prefix: Buffer; values: Buffer[]; maxLength: bigint };
+};
+
+export class StreamWriter<T = unknown> implements AsyncDisposable {
+  private readonly lease: Lease;
+  private readonly batchLength: number;
+  /** The batches that are not sent yet. Only the last one has room. */
+  private readonly unsent: { values: Buffer[]; bytes: number; sent: PromiseWithResolvers<void> }[] =
+    [];
+  private sending?: Promise<void>;
+  private closing?: Promise<void>;
+  private failure?: { error: unknown };
+
+  private constructor(
+    private readonly kv: Kvorum,
+    private readonly keys: StreamKeys,
+    private readonly source: Source<T>,
+    private readonly leaseMs: number,
+  ) {
+    const owner = { owner: `${hostname()}:${process.pid}`, token: randomBytes(8).toString("hex") };
+    this.lease = new Lease(kv, keys.owner, toJson(owner), leaseMs);
+    // A larger batch would make the stream longer than `maxLength`.
+    const maxLength = Number(source.appending([]).maxLength);
+    this.batchLength = Math.min(maxLength || BATCH_ENTRIES, BATCH_ENTRIES);
+  }
+
+  /** Only for `Stream`. */
+  static async begin<T>(kv: Kvorum, keys: StreamKeys, source: Source<T>, leaseMs: number) {
+    const writer = new StreamWriter(kv, keys, source, leaseMs);
+    const [{ lease }, sentAt] = [writer, performance.now()];
+    const append = { ...source.appending([]), status: Status.WRITING };
+    const operations = [{ append }, { put: { ...lease.check, ttlMs: BigInt(leaseMs) } }];
+    const checks = [{ key: keys.owner, exists: false }];
+    const { succeeded } = await kv.txn({ checks, operations }).catch(async (error: KvorumError) => {
+      if (error.mayBeApplied) {
+        lease.adopt(sentAt);
+        await lease.release();
+      }
+      throw error;
+    });
+    if (!succeeded) throw clientError("CONFLICT", `${keys.shown} has a writer already`);
+    lease.adopt(sentAt);
+    return writer;
+  }
+
+  /**
+   * Adds an entry, which is sent at once, or together with others after the current commit. This
+   * waits only while 1,000 entries or 1 MiB are not sent yet. It throws if a commit has failed.
+   */
+  async append(value: T): Promise<void> {
+    if (this.closing) throw new TypeError("this writer has ended");
+    this.check();
+    const data = this.source.encode(value);
+    let batch = this.unsent.at(-1);
+    if (!batch || this.isFull(batch)) {
+      batch = { values: [], bytes: 0, sent: Promise.withResolvers() };
+      this.unsent.push(batch);
+    }
+    batch.values.push(data);
+    batch.bytes += data.length;
+    this.sending ??= this.send();
+    if (this.isFull(batch)) await batch.sent.promise;
+  }
+
+  /** Stores all entries, and ends the stream, so that its readers finish. */
+  async end(): Promise<void> {
+    await (this.closing ??= this.close(true));
+    this.check();
+  }
+
+  /** Stores all entries. Readers then get STREAM_FAILED, unless the stream has ended. */
+  abort(): Promise<void> {
+    return (this.closing ??= this.close(false));
+  }
+
+  /** The same as `abort`, because this method cannot know whether the block has thrown. */
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.abort();
+  }
+
+  private isFull({ values, bytes }: { values: Buffer[]; bytes: number }): boolean {
+    return values.length >= this.batchLength || bytes >= BATCH_BYTES;
+  }
+
+  private check(): void {
+    if (this.failure) throw this.failure.error;
+  }
+
+  private async send(): Promise<void> {
+    for (let batch; (batch = this.unsent.shift());) {
+      batch.sent.resolve();
+      await this.commit([{ append: this.source.appending(batch.values) }]);
+    }
+    this.sending = undefined;
+  }
+
+  private async close(isComplete: boolean): Promise<void> {
+    await this.sending;
+    if (isComplete) {
+      const append = { ...this.source.appending([]), status: Status.ENDED };
+      await this.commit([{ append }, { delete: { key: this.keys.owner } }], true);
+      if (!this.failure) return this.lease.forget();
+    }
+    this.failure ??= { error: clientError("STREAM_FAILED", "this writer was aborted") };
+    await this.lease.release();
+  }
+
+  /** A commit may take as long as the lease, because nobody can repeat it afterwards. */
+  private async commit(operations: DeepPartial<Operation>[], useHeadroom = false): Promise<void> {
+    if (this.failure) return;
+    const checks = [this.lease.check, { key: this.keys.state, exists: true }];
+    try {
+      const options = { timeoutMs: this.leaseMs, useHeadroom };
+      if ((await this.kv.txn({ checks, operations }, options)).succeeded) return;
+      const why = "has expired or was deleted, or its writer could not renew its lease";
+      throw clientError("STREAM_FAILED", `${this.keys.shown} ${why}`);
+    } catch (error) {
+      this.failure = { error };
+    }
+  }
+}
