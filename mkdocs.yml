@@ -195,3 +195,4 @@ nav:
       - architecture/catalog.md
       - architecture/etcd.md
       - architecture/testing.md
+      - architecture/extending.md

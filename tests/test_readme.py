@@ -286,21 +286,25 @@ def test_the_picture_of_the_demo_shows_a_run_that_has_passed() -> None:
     assert re.findall(r"url\(.*|\s/\w.*", text) == [], "no fonts to load, and no paths"
 
 
-def test_the_targets_of_the_readme_exist() -> None:
-    text = (ROOT / "README.md").read_text()
-    makefile = (ROOT / "Makefile").read_text()
-    targets = set(re.findall(r"\bmake ([a-z-]+)\b", text))
-    assert targets
-    assert {name for name in targets if not re.search(rf"^{name}:", makefile, re.M)} == set()
+def targets_of_make() -> set[str]:
+    names = ("Makefile", "tests/checks.mk", "tools/bench/bench.mk")
+    text = "".join((ROOT / name).read_text() for name in names)
+    return set(re.findall(r"^([\w-]+):", text, re.M))
 
 
-def test_make_help_lists_every_target_under_a_heading() -> None:
-    makefile = (ROOT / "Makefile").read_text()
-    targets = set(re.findall(r"^([\w-]+):", makefile, re.M))
+def test_the_targets_that_the_pages_name_exist() -> None:
+    text = "".join((ROOT / page).read_text() for page in (*PAGES_FOR_DEVELOPERS, *EXAMPLES, *PAGES))
+    named = set(re.findall(r"(?:`|^ {4,})make ([a-z][\w-]+)", text, re.M))
+    assert named
+    assert named - targets_of_make() == set()
+
+
+def test_make_help_or_a_page_for_developers_has_each_target() -> None:
     command = ["make", "--no-print-directory", "help"]
     shown = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
-    assert set(re.findall(r"^  make (\S+)  +\S", shown, re.M)) == targets
-    assert re.fullmatch(r"(\n\w.*\n(  make .*\n)+)+", shown)
+    assert re.fullmatch(r"(\n\w.*\n(  make .*\n)+)+\n.*README.*\n", shown)
+    text = shown + "".join((ROOT / page).read_text() for page in PAGES_FOR_DEVELOPERS)
+    assert targets_of_make() - set(re.findall(r"\bmake ([\w-]+)", text)) == set()
 
 
 @cache

@@ -52,7 +52,7 @@ def test_the_diagrams_are_current_pictures() -> None:
     assert sources
     for source in sources:
         picture = source.with_suffix(".svg").read_text("utf-8")
-        assert picture.endswith(diagrams.ending_of(source)), "run `make diagrams`"
+        assert picture.endswith(diagrams.ending_of(source)), "run tools/generate/diagrams.py"
     assert [page for page in DOCS.rglob("*.md") if "```mermaid" in page.read_text("utf-8")] == []
 
 

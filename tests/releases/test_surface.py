@@ -49,7 +49,7 @@ def replace(copy: Path, files: str, pattern: str, new: str) -> None:
 
 
 def renumber_the_key_of_a_put(copy: Path) -> None:
-    """Change the generated code as `make proto` would, which needs further packages."""
+    """Change the generated code as `make generate` would, which needs further packages."""
     file = FileDescriptorProto.FromString(kv_pb2.DESCRIPTOR.serialized_pb)
     [put] = (message for message in file.message_type if message.name == "PutRequest")
     next(field for field in put.field if field.name == "key").number = 99

@@ -29,7 +29,7 @@ DRAW: Final = """async source => {
 
 def ending_of(source: Path) -> str:
     checksum = hashlib.sha256(source.read_text("utf-8").encode()).hexdigest()[:16]
-    return f"\n<!-- `make diagrams` has drawn {source.name}, checksum {checksum} -->\n"
+    return f"\n<!-- diagrams.py has drawn {source.name}, checksum {checksum} -->\n"
 
 
 def download_mermaid() -> str:

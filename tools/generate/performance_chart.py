@@ -1,7 +1,8 @@
 """Draws the ratios of `make bench-peers` as docs/performance.svg.
 
 make --silent bench-peers JSON=1 > results.json
-make performance-chart RESULTS=results.json
+pip install '.[chart]'
+python tools/generate/performance_chart.py results.json
 """
 
 import io

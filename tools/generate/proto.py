@@ -65,7 +65,7 @@ def main() -> None:
         generate(GENERATED)
         return
     if names := outdated():
-        sys.exit("out of date, run `make proto`:\n  " + "\n  ".join(names))
+        sys.exit("out of date, run `make generate`:\n  " + "\n  ".join(names))
 
 
 if __name__ == "__main__":

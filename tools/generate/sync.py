@@ -537,7 +537,7 @@ def main(arguments: list[str]) -> int:
     there = {path: path.read_text() for folder in folders for path in folder.glob("*.py")}
     if arguments == ["--check"]:
         if there != wanted:
-            print("the code for threads is out of date: run `make sync`")
+            print("the code for threads is out of date: run `make generate`")
         return there != wanted
     for path in there.keys() - wanted.keys():
         path.unlink()

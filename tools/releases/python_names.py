@@ -8,7 +8,7 @@
     default python MODULE FUNCTION(PARAMETER) = VALUE
 
 HOW is the position of the parameter or `keyword`, and then `required` or `optional`. A parameter
-that has only a position is named `_`. CONTRIBUTING.md says which names are public.
+that has only a position is named `_`. releases/README.md says which names are public.
 """
 
 import ast

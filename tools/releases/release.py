@@ -1,4 +1,4 @@
-"""Does the mechanical steps of a release. CONTRIBUTING.md has the others.
+"""Does the mechanical steps of a release. releases/README.md has the others.
 
     python -m tools.releases.release VERSION
 
@@ -35,7 +35,7 @@ Review the changes, and commit them:
 
     git add --all && git commit --message 'Release {version}'
 
-When the tests of CONTRIBUTING.md have passed on the final commit, tag it and record it:
+When the tests of releases/README.md have passed on the final commit, tag it and record it:
 
     git tag --annotate v{version} --message 'kvorum {version}'
     echo "{version:<10} $(git rev-parse HEAD)" >> releases/commits.txt

@@ -5,8 +5,8 @@
     key_lease.py `SyncKeyLease`
     generated/   the other classes, such as `SyncAtomic`, and the methods of `SyncKV`
 
-The classes contain no logic of the store, so every call has one implementation. `make sync` writes
-generated/ from `KV` and the classes that it returns. The event loop is in _base/threads/.
+The classes contain no logic of the store, so every call has one implementation. `make generate`
+writes generated/ from `KV` and the classes that it returns. The event loop is in _base/threads/.
 
 The methods of `KV` and `Atomic` run in the calling thread (`LoopThread.run_here`). They must
 therefore await only calls of the backend, and change no state that threads share, unless they move

@@ -20,7 +20,7 @@ Each pattern works with every kind of store:
     chunked          data above the size limit of a value          chunked.py
 
 shared/ has the code that several patterns use. sync/ has the same names for threads, and is
-generated from these modules (`make sync`). indexes.py is the documented path of `Index`.
+generated from these modules (`make generate`). indexes.py is the documented path of `Index`.
 permissions.py has the prefixes that a role needs for each pattern.
 
 Rules of this package:

@@ -7,7 +7,8 @@ readable revision, and the tables of indexes, expiry and leases.
 
     make test       50 runs with a fixed seed
     make test-slow  150 runs with a fixed seed
-    make model      20,000 random runs (KVORUM_MODEL_EXAMPLES)
+
+With KVORUM_MODEL_EXAMPLES=20000, the slow test makes this number of random runs instead.
 """
 
 import os
