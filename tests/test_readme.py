@@ -39,6 +39,7 @@ PAGES_FOR_DEVELOPERS = [
     "releases/formats.md",
     *(f"{folder}/README.md" for folder in ("releases", "tests", "tools")),
 ]
+CHANGES = ["CHANGELOG.md", "releases/older.md"]
 EXAMPLES = sorted(str(page.relative_to(ROOT)) for page in ROOT.glob("examples/*/README.md"))
 
 
@@ -199,7 +200,7 @@ def prose_of(page: str) -> str:
     return re.sub(r"^ *```.*?^ *```", "", (ROOT / page).read_text(), flags=re.M | re.S)
 
 
-@pytest.mark.parametrize("page", ["CHANGELOG.md", *PAGES_FOR_DEVELOPERS, *EXAMPLES, *PAGES])
+@pytest.mark.parametrize("page", [*CHANGES, *PAGES_FOR_DEVELOPERS, *EXAMPLES, *PAGES])
 def test_links_lead_somewhere(page: str) -> None:
     links = re.findall(r"\]\((?!\w+://)([^)#]*)#?([^)]*)\)", prose_of(page))
     targets = [(ROOT / page if not path else (ROOT / page).parent / path, at) for path, at in links]
