@@ -13,7 +13,7 @@ test-all: $(call with,test-all)
 # pytest would import the plugin of kvorum before the measurement begins, so it is disabled.
 coverage: setup
 	$(BIN)/python -m pytest $(PYTEST_OPTIONS) --quiet -p no:kvorum --cov --cov-report=term \
-		tests/conformance tests/client tests/_tools/admin tests/patterns tests/integrations
+		tests/conformance tests/client tests/_programs/admin tests/patterns tests/integrations
 
 test-container: $(call with,test)
 	$(BIN)/python -m pytest $(REPORT) tests/container/test_image.py
@@ -30,7 +30,7 @@ test-kubelet: $(call with,test)
 
 test-outside: $(call with,test-all) $(BIN)/etcd-server $(BIN)/etcd-etcdctl
 	ETCD_PROGRAM=$(abspath $(BIN)/etcd-server) ETCDCTL=$(abspath $(BIN)/etcd-etcdctl) $(BIN)/python -m pytest tests/outside \
-		tests/_tools/etcd/test_differential.py tests/_tools/etcd/server/test_etcdctl.py tests/kubernetes/test_on_kvorum.py
+		tests/_programs/etcd/test_differential.py tests/_programs/etcd/server/test_etcdctl.py tests/kubernetes/test_on_kvorum.py
 
 test-newest:
 	$(PYTHON) -m venv --clear .venv-newest
@@ -44,15 +44,15 @@ LOWEST := $(VENV)/lowest
 # An old msgpack accepts one of the damaged values, a timestamp with too many nanoseconds.
 # The oldest typer words one error differently. limits 3 has no sliding window counter, and the
 # oldest python-dotenv is refused for .env files.
-LOWEST_TESTS := tests/integrations tests/_tools/console/test_app.py tests/_tools/etcd/server/test_json_api.py \
-	$(patsubst %,tests/_tools/cli/%.py,test_app test_certs test_lock data/test_data nodes/test_node_command) \
-	tests/_tools/importer/test_importing.py tests/client/test_codecs.py tests/client/test_package.py \
+LOWEST_TESTS := tests/integrations tests/_programs/console/test_app.py tests/_programs/etcd/server/test_json_api.py \
+	$(patsubst %,tests/_programs/cli/%.py,test_app test_certs test_lock data/test_data nodes/test_node_command) \
+	tests/_programs/importer/test_importing.py tests/client/test_codecs.py tests/client/test_package.py \
 	tests/node/process tests/node/observability/test_admin_port.py tests/patterns/queue/test_queue_schedules.py \
 	--deselect tests/client/test_codecs.py::test_a_value_of_another_type_is_a_decode_error_with_its_key \
-	--deselect 'tests/_tools/importer/test_importing.py::test_gzip_is_unpacked[A=1' \
-	--deselect 'tests/_tools/importer/test_importing.py::test_an_unsupported_format_is_explained[title' \
+	--deselect 'tests/_programs/importer/test_importing.py::test_gzip_is_unpacked[A=1' \
+	--deselect 'tests/_programs/importer/test_importing.py::test_an_unsupported_format_is_explained[title' \
 	-k 'not (sliding_window- or sliding-window or an_env_file)' \
-	--deselect 'tests/_tools/cli/nodes/test_node_command.py::test_an_invalid_setting_is_explained[unknown-option]'
+	--deselect 'tests/_programs/cli/nodes/test_node_command.py::test_an_invalid_setting_is_explained[unknown-option]'
 
 # If two bounds contradict each other, uv says so at once, while pip searches for many minutes.
 # Warnings are ignored, because the old packages use deprecated parts of their newest dependencies.

@@ -41,7 +41,7 @@ LONGEST_FILES = (
 """These begin first. Otherwise, all workers but one would be idle at the end."""
 
 MEMORY = Path("/dev/shm")
-IN_MEMORY = ("_tools/apply/", "_tools/cli/", "_tools/importer/", "node/", "patterns/")
+IN_MEMORY = ("_programs/apply/", "_programs/cli/", "_programs/importer/", "node/", "patterns/")
 """These tests open thousands of databases, and would wait for several syncs each time."""
 
 # Container images often forbid Python to write compiled modules. Each of the many processes that

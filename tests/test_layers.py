@@ -68,8 +68,8 @@ CLIENT_LAYERS = (
     "limits",
     "errors",
     "units",
-    "_base",
     "_base.platform",
+    "_base",
     "_base.protocol",
     "_base.security",
     "_base.network",
@@ -94,25 +94,25 @@ CLIENT_LAYERS = (
     "__init__",
     "patterns",
     "integrations",
-    "_tools",
-    "_tools.advice",
-    "_tools.admin",
-    "_tools.monitoring",
-    "_tools.json_lines",
-    "_tools.console",
-    "_tools.etcd",
-    "_tools.local_cluster",
-    "_tools.cli_base",
-    "_tools.importer",
-    "_tools.apply",
-    "_tools.cli",
+    "_programs",
+    "_programs.advice",
+    "_programs.admin",
+    "_programs.monitoring",
+    "_programs.json_lines",
+    "_programs.console",
+    "_programs.etcd",
+    "_programs.local_cluster",
+    "_programs.cli_base",
+    "_programs.importer",
+    "_programs.apply",
+    "_programs.cli",
     "testing",
     "__main__",
 )
 """The same for client/kvorum. `__init__` stands for names such as `kvorum.KV`."""
 
 
-BASE = set(CLIENT_LAYERS[: CLIENT_LAYERS.index("_base.threads")]) - {"_base"}
+BASE = set(CLIENT_LAYERS[: CLIENT_LAYERS.index("_base.threads")])
 """The layers that client and node share."""
 
 
@@ -167,13 +167,13 @@ def test_the_node_imports_only_the_base_from_the_client() -> None:
     """Its commands also use the options and the output of the command line."""
     shared = ["console", "durations", "options", "paths", "root", "snapshot_view", "text"]
     allowed = {f"kvorum.{layer}" for layer in BASE}
-    for_commands = allowed | {f"kvorum._tools.cli_base.{name}" for name in shared}
+    for_commands = allowed | {f"kvorum._programs.cli_base.{name}" for name in shared}
     wrong = {
         f"{path.relative_to(NODE)} imports {module}"
         for path in sources(NODE)
         for module in imports(path)
         if is_under(module, "kvorum")
-        and module not in ("kvorum", "kvorum._tools.cli_base")  # the imported names are checked
+        and module not in ("kvorum", "kvorum._programs.cli_base")  # the imported names are checked
         and not any(
             is_under(module, package)
             for package in (for_commands if NODE / "commands" in path.parents else allowed)
@@ -199,8 +199,8 @@ def test_the_client_imports_the_node_only_for_embedded_stores_and_its_commands()
     )
     backends = {CLIENT / f"_transport/{name}.py" for name in names}
     commands = {
-        CLIENT / "_tools/cli/nodes/node_commands.py",
-        CLIENT / "_tools/cli/data/directory_status.py",
+        CLIENT / "_programs/cli/nodes/node_commands.py",
+        CLIENT / "_programs/cli/data/directory_status.py",
     }
     assert importing == backends | commands
 
@@ -250,7 +250,7 @@ def imports_outside_the_api(path: Path) -> set[str]:
         for name in imports(path)
         if name not in public_api()
         and not is_under(name, "kvorum.patterns")
-        and not is_under(name, "kvorum._base.protocol.lazy_names")  # must not load the toolkit
+        and not is_under(name, "kvorum._base.lazy_names")  # must not load the toolkit
         and name.partition(".")[0] not in {*sys.stdlib_module_names, "cronsim", "watchfiles"}
     }
 
@@ -288,7 +288,7 @@ def test_integrations_use_the_public_api_where_it_exists() -> None:
         # Telemetry records every call of a store.
         "opentelemetry.py": ("kvorum._transport.namespace", "kvorumpb"),
         # The option `circuit_breaker` of a store has the same implementation.
-        "circuit_breaker.py": ("kvorum._transport.circuit_breaker",),
+        "_circuit_breaker.py": ("kvorum._transport.circuit_breaker",),
     }
     annotations = {
         "kvorum._base.security",
@@ -310,26 +310,26 @@ def test_integrations_use_the_public_api_where_it_exists() -> None:
 def test_the_console_uses_only_the_public_api() -> None:
     """It is a client like any other program, so it cannot bypass a permission."""
     packages = ("console", "advice", "admin", "monitoring", "json_lines")
-    allowed = tuple(f"kvorum._tools.{name}" for name in packages)
+    allowed = tuple(f"kvorum._programs.{name}" for name in packages)
     private = {
         f"{path.relative_to(ROOT)} imports {name}"
-        for path in sources(CLIENT / "_tools/console")
+        for path in sources(CLIENT / "_programs/console")
         for name in imports_outside_the_api(path)
         if name.startswith(("kvorum", "grpc", "google"))
         and not any(is_under(name, package) for package in allowed)
     }
     assert private == set()
-    assert offenders(sources(CLIENT / "_tools/console"), "pickle", "marshal", "shelve") == []
+    assert offenders(sources(CLIENT / "_programs/console"), "pickle", "marshal", "shelve") == []
 
 
 def test_the_services_of_the_etcd_gateway_use_only_the_public_api() -> None:
     """They cannot bypass a permission, and work with every target and every transport."""
-    allowed = ("kvorum._tools.etcd", "kvorumpb.etcd", "google.protobuf")
+    allowed = ("kvorum._programs.etcd", "kvorumpb.etcd", "google.protobuf")
     private = {
         f"{path.relative_to(ROOT)} imports {name}"
-        for path in CLIENT.glob("_tools/etcd/*.py")
+        for path in CLIENT.glob("_programs/etcd/*.py")
         for name in imports_outside_the_api(path)
-        if is_under(name, "kvorum._tools.etcd.server")
+        if is_under(name, "kvorum._programs.etcd.server")
         or not any(is_under(name, package) for package in allowed)
     }
     assert private == set()
@@ -337,12 +337,12 @@ def test_the_services_of_the_etcd_gateway_use_only_the_public_api() -> None:
 
 def test_a_group_of_commands_imports_no_other_group() -> None:
     """Code that two groups need belongs to cli_base/."""
-    packages = {path.parent.name for path in CLIENT.glob("_tools/cli/*/__init__.py")}
+    packages = {path.parent.name for path in CLIENT.glob("_programs/cli/*/__init__.py")}
     assert packages == {"cluster", "data", "nodes", "patterns", "security"}
     for package in packages:
         names = {"app", "commands", *packages} - {package}
-        others = [f"kvorum._tools.cli.{name}" for name in names]
-        assert offenders(sources(CLIENT / "_tools/cli" / package), *others) == []
+        others = [f"kvorum._programs.cli.{name}" for name in names]
+        assert offenders(sources(CLIENT / "_programs/cli" / package), *others) == []
 
 
 def test_what_commands_of_the_node_use_from_the_command_line_needs_only_the_base() -> None:
@@ -352,20 +352,22 @@ def test_what_commands_of_the_node_use_from_the_command_line_needs_only_the_base
         *("namespace_view", "node_view", "part_file", "partitions", "store", "transfer_view"),
     )
     paths = [
-        path for path in sources(CLIENT / "_tools/cli_base") if path.stem not in only_for_clients
+        path for path in sources(CLIENT / "_programs/cli_base") if path.stem not in only_for_clients
     ]
-    assert offenders(paths, *(f"kvorum._tools.cli_base.{name}" for name in only_for_clients)) == []
+    assert (
+        offenders(paths, *(f"kvorum._programs.cli_base.{name}" for name in only_for_clients)) == []
+    )
     for path in paths:
         assert imported_layers(path, "kvorum", CLIENT_LAYERS) <= {
-            "_tools.cli_base",
-            "_tools.advice",
+            "_programs.cli_base",
+            "_programs.advice",
             *BASE,
         }, path
 
 
 def test_the_local_cluster_does_not_use_the_terminal() -> None:
     """It also runs inside the tests of users, through the pytest plugin."""
-    paths = sources(CLIENT / "_tools/local_cluster", CLIENT / "testing")
+    paths = sources(CLIENT / "_programs/local_cluster", CLIENT / "testing")
     assert offenders(paths, "rich", "typer", "sys.stdout", "sys.stderr") == []
     printing = [
         f"{path.relative_to(ROOT)}:{node.lineno}"

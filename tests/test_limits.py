@@ -365,7 +365,7 @@ HERE: Final[dict[str, Callable[..., object]]] = {
 }
 
 _WORK: Final = "tests.node.machine.test_bounded_work"
-_ETCD = "tests._tools.etcd"
+_ETCD = "tests._programs.etcd"
 _EMBEDDED, _TRANSPORT = "tests.client.embedded", "tests.client.transport"
 _LEASES: Final = "tests.node.machine.test_key_leases"
 _CLIENTS: Final = "tests.node.machine.test_clients.TestForgotten"
@@ -376,7 +376,7 @@ ELSEWHERE: Final = {
             *("MAX_INPUT_BYTES", "MAX_SHELL_WORD_CHARACTERS", "MAX_SHELL_WORDS"),
             *("MAX_IMPORT_JSON_CHARACTERS", "MAX_IMPORT_FIELDS", "MAX_SETTINGS_FILE_BYTES"),
         ),
-        "tests._tools.cli.test_input_limits.test_input_beyond_a_limit_is_refused",
+        "tests._programs.cli.test_input_limits.test_input_beyond_a_limit_is_refused",
     ),
     **dict.fromkeys(
         ("MAX_NAMESPACE_NAME_CHARACTERS", "MAX_REPLICAS", "MAX_PARTITIONS", "MAX_GROUPS"),

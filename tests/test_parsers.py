@@ -14,9 +14,9 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from kvorum._calls.target import Cluster, parse_target
-from kvorum._tools.importer.formats import Format
-from kvorum._tools.importer.reader import Options, Reader
-from kvorum._tools.json_lines import records
+from kvorum._programs.importer.formats import Format
+from kvorum._programs.importer.reader import Options, Reader
+from kvorum._programs.json_lines import records
 from kvorum.errors import Compacted, FutureRevision, InvalidArgument, InvalidCursor, InvalidTarget
 from kvorum_node.machine import Machine, cursor
 from kvorum_node.machine.steps import always

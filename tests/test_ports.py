@@ -8,9 +8,9 @@ from contextlib import closing
 
 import pytest
 
-from kvorum._tools.local_cluster._port_reservation import VARIABLE, reserve
-from kvorum._tools.local_cluster.local_node import ADMIN_OFFSET, choose_admin_addresses
-from kvorum._tools.local_cluster.processes import FREE_PORTS, free_ports
+from kvorum._programs.local_cluster._port_reservation import VARIABLE, reserve
+from kvorum._programs.local_cluster.local_node import ADMIN_OFFSET, choose_admin_addresses
+from kvorum._programs.local_cluster.processes import FREE_PORTS, free_ports
 from tests.support.ports import PORTS, PortOwner
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs abstract sockets")
@@ -24,7 +24,9 @@ def owner(monkeypatch: pytest.MonkeyPatch) -> Iterator[PortOwner]:
 
 
 def test_a_port_stays_reserved_after_the_subprocess_that_chose_it() -> None:
-    program = "from kvorum._tools.local_cluster.processes import free_ports; print(*free_ports(1))"
+    program = (
+        "from kvorum._programs.local_cluster.processes import free_ports; print(*free_ports(1))"
+    )
     port = int(subprocess.check_output([sys.executable, "-c", program]))
     assert port in PORTS
     assert not reserve(port)

@@ -15,7 +15,7 @@ import typer.main
 from typer.core import TyperGroup
 
 from kvorum import limits, open_sync
-from kvorum._tools.cli.app import app
+from kvorum._programs.cli.app import app
 from kvorum.patterns import sync
 from tests.support.client import targets as stores
 from tests.support.pages import (

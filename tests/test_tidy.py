@@ -154,7 +154,7 @@ def test_objects_notice_a_fork_with_a_process_stamp() -> None:
     assert files_with(r"\bgetpid\b") == {
         "_base/threads/exit_hooks.py",  # Process 1 ignores signals.
         "integrations/django/tasks/worker.py",  # the name of a worker
-        "_tools/local_cluster/partition.py",  # the cgroup of the process
+        "_programs/local_cluster/partition.py",  # the cgroup of the process
         "patterns/shared/leases.py",  # the name of a holder
         "sharing/helper.py",  # `kvorum status` names the helper
         "storage/directory_lock.py",  # the lock file names its owner
@@ -177,8 +177,8 @@ def test_grpc_stays_at_the_edges() -> None:
         NODE / "process",
         CLIENT / "_transport",
         CLIENT / "_base/security",
-        CLIENT / "_tools/etcd/server",
-        CLIENT / "_tools/admin/cluster.py",
+        CLIENT / "_programs/etcd/server",
+        CLIENT / "_programs/admin/cluster.py",
         CLIENT / "_base/platform",
         CLIENT / "_base/network",
         CLIENT / "_base/protocol/status.py",

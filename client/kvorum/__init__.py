@@ -15,8 +15,8 @@ Importing kvorum is fast. Modules that need protobuf or gRPC are imported when t
 from typing import TYPE_CHECKING, Any
 
 from kvorum import errors, keys, limits
-from kvorum._base.protocol import version as _version
-from kvorum._base.protocol.lazy_names import lazy_names
+from kvorum._base import version as _version
+from kvorum._base.lazy_names import lazy_names
 from kvorum.errors import (
     AccessChangeRefused,
     BatchIncomplete,

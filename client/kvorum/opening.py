@@ -10,16 +10,16 @@ from typing import TYPE_CHECKING, Any
 
 from kvorum import limits
 from kvorum._base.protocol.namespaces import DEFAULT
-from kvorum._base.protocol.switches import BLOCKING_SESSIONS_VARIABLE, HELPER_VARIABLE, read_switch
+from kvorum._base.switches import BLOCKING_SESSIONS_VARIABLE, HELPER_VARIABLE, read_switch
 from kvorum._base.threads.clean_up import running_for, wait_briefly
 from kvorum._calls.arguments import Consistency, check_bool, check_history, check_timeout
 from kvorum._calls.namespaces import Namespaces
 from kvorum._calls.preparation import prepare_patterns
 from kvorum._calls.target import Cluster, Directory, Memory, Target, parse_target, split_namespace
 from kvorum._transport.backend import RootBackend
+from kvorum._transport.breaker_backend import GuardedBackend
 from kvorum._transport.circuit_breaker import Peers
 from kvorum._transport.connection import Connection, Opener
-from kvorum._transport.guarded import GuardedBackend
 from kvorum._transport.namespace import NamespaceBackend
 from kvorum.codecs import ValueType
 from kvorum.durations import Duration

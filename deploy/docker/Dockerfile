@@ -30,7 +30,7 @@ ENV PATH=/opt/kvorum/bin:$PATH \
     KVORUM_ADMIN_LISTEN=0.0.0.0:7180
 # The base image has no compiled modules of the standard library, and a container cannot store them.
 # Without this import, each start of a node or a command would compile them again.
-RUN ["/opt/kvorum/bin/python", "-c", "import kvorum._tools.cli.app, kvorum_node.process.server, kvorum._tools.etcd.server.running"]
+RUN ["/opt/kvorum/bin/python", "-c", "import kvorum._programs.cli.app, kvorum_node.process.server, kvorum._programs.etcd.server.running"]
 USER 7100:7100
 VOLUME /var/lib/kvorum
 # 7100: clients and peers. 7101: peers only, if KVORUM_PEER_PORT is set. 7180: probes and metrics.

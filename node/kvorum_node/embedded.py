@@ -30,8 +30,8 @@ from kvorum_node.pacing import Pacer
 from kvorum_node.raft.types import GroupId, NodeId
 from kvorum_node.replica import Environment, Replica, format_members
 from kvorum_node.requests.direct_reads import DirectReads
-from kvorum_node.requests.replies import deliver_replies
 from kvorum_node.requests.space import MIN_FREE_BYTES, Bounds
+from kvorum_node.requests.write_replies import deliver_replies
 from kvorum_node.storage.data_directory import Identity, Storage
 from kvorum_node.storage.raft_log import stored_members
 from kvorum_node.watches import WatchStream

@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 import kvorum
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.local_cluster.processes import free_ports
 from tools.chaos.disks import Disks
 from tools.chaos.faults import FAKE_TIME, Arena, find_fake_time, power_failure
 from tools.chaos.network import Place

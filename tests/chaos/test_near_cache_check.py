@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 import kvorum
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from tests.support.eventually import DEADLINE_SECONDS
 from tools.chaos import near_cache
 from tools.chaos.near_cache import NearRead, look_into_near_reads

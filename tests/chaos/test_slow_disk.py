@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import kvorum
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from tests.support.cluster.slow_disks import slow_disks
 from tools.support.slow_disk import HANG, SlowDisk, missing
 

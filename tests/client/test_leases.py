@@ -10,7 +10,7 @@ import pytest
 import kvorum
 from kvorum import KV, LeaseLost, LeaseNotFound, SyncKV, limits
 from kvorum._calls import renewed_lease
-from kvorum._tools.json_lines.export import Export
+from kvorum._programs.json_lines.export import Export
 from kvorumpb.v1.kv_pb2 import Call, Reply
 from tests.support.client.outages import connect
 from tests.support.eventually import DEADLINE_SECONDS, cancel, eventually

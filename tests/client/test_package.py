@@ -140,7 +140,7 @@ def test_a_package_is_imported_before_its_modules(first: str) -> None:
     """Python locks a module before its package, and another thread would lock them in reverse."""
     code = f"""
 import sys
-from kvorum._base.protocol import lazy_names
+from kvorum._base import lazy_names
 begun = []
 sys.addaudithook(lambda event, arguments: event == "import" and begun.append(arguments[0]))
 import_module = lazy_names.import_module
@@ -163,7 +163,8 @@ def test_the_library_works_without_the_packages_of_the_command_line() -> None:
     """Applications may pin any version of them. With None, their import fails."""
     code = """
 sys.modules.update(dict.fromkeys(["typer", "click", "rich", "dotenv"]))
-import contextlib, kvorum, kvorum._tools.admin.access, kvorum._tools.admin.cluster, kvorum.testing
+import contextlib, kvorum, kvorum._programs.admin.access, kvorum._programs.admin.cluster
+import kvorum.testing
 from kvorum.integrations import STORE_IS_AWAY
 from kvorum.patterns.sync import Counter, Lock
 with kvorum.open_sync("memory:") as kv, Lock(kv, "views"):

@@ -32,7 +32,7 @@ from kvorum import (
 )
 from kvorum._base.threads.loop_thread import LoopThread
 from kvorum._blocking.wrapper import entries
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from tests.support.client.backends import hold_batches, unanswered_calls
 from tests.support.client.fake_server import Nodes, silent, succeed, target_of
 from tests.support.eventually import eventually

@@ -16,8 +16,8 @@ import httpx
 import pytest
 
 import kvorum
-from kvorum._tools.local_cluster.cluster import LocalCluster
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.processes import free_ports
 from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.sources import ROOT
 

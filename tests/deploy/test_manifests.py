@@ -10,7 +10,7 @@ import pytest
 import kvorum
 from kvorum import limits
 from kvorum._base.security.certificates import Kind
-from kvorum._tools.etcd.server.running import GRACE_SECONDS
+from kvorum._programs.etcd.server.running import GRACE_SECONDS
 from kvorum_node.process.termination import DRAIN_SECONDS
 from tests.support.deploy.manifests import (
     KUBERNETES,

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from tests.support.deploy.manifests import KUBERNETES
 from tests.support.deploy.sandbox import PATH
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum._tools.monitoring.transfers import describe
+from kvorum._programs.monitoring.transfers import describe
 from kvorumpb.v1.cluster_pb2 import TransferStatus
 from tests.support.command_line import rest_of_terminal
 from tests.support.deploy.manifests import KUBERNETES

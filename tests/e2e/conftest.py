@@ -9,8 +9,8 @@ import pytest_asyncio
 
 import kvorum
 from kvorum import KV
-from kvorum._tools.local_cluster.cluster import LocalCluster
-from kvorum._tools.local_cluster.cluster_file import NoClusterHere
+from kvorum._programs.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster_file import NoClusterHere
 from tests.support.cluster.clusters import PatientCluster
 
 

@@ -13,7 +13,7 @@ from fastapi import FastAPI
 import kvorum
 from examples.shop import passwords
 from examples.shop.web import create_app
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.web.shop import running_shop
 

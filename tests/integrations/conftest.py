@@ -6,7 +6,7 @@ import pytest
 
 import kvorum
 from kvorum import KV
-from kvorum.integrations import cache_store
+from kvorum.integrations import _cache_store
 from kvorum.integrations.shared_store import close_shared_stores
 from tests.support.client.round_trips import RoundTrips, counting
 
@@ -28,4 +28,4 @@ def round_trips(kv: KV) -> Iterator[RoundTrips]:
 def closed_afterwards() -> Iterator[None]:
     yield
     close_shared_stores()
-    cache_store._outages.clear()
+    _cache_store._outages.clear()

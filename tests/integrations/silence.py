@@ -7,7 +7,7 @@ from typing import Any
 from unittest.mock import patch
 
 from kvorum import KV, DeadlineExceeded, SyncKV
-from kvorum.integrations.circuit_breaker import PROBE_SECONDS
+from kvorum.integrations._circuit_breaker import PROBE_SECONDS
 from kvorum.toolkit import async_store
 from kvorumpb.v1.kv_pb2 import Call, Reply
 

@@ -13,7 +13,7 @@ from starlette.types import Receive, Scope, Send
 import kvorum
 from kvorum import KV, DeadlineExceeded, NoNodeReachable, PermissionDenied, QuotaExceeded
 from kvorum.integrations import STORE_IS_AWAY, cachelib, django
-from kvorum.integrations.circuit_breaker import Read, guard, guard_sync
+from kvorum.integrations._circuit_breaker import Read, guard, guard_sync
 from kvorum.integrations.limits import AsyncKvorumStorage, KvorumStorage
 from kvorum.integrations.shared_store import shared_store
 from kvorum.integrations.starlette import RateLimitMiddleware, RequestSession, SessionMiddleware

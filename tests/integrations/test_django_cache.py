@@ -16,7 +16,7 @@ import pytest
 from django.contrib.sessions.backends.cache import SessionStore
 
 from kvorum import KV, InvalidArgument, NoNodeReachable, Overloaded, QuotaExceeded, limits
-from kvorum.integrations import STORE_IS_AWAY, cache_store
+from kvorum.integrations import STORE_IS_AWAY, _cache_store
 from kvorum.integrations.django import KvorumCache
 from kvorum.integrations.shared_store import shared_store
 from tests.integrations import django_site
@@ -196,7 +196,7 @@ def test_clear_deletes_one_prefix(cache: KvorumCache) -> None:
     """Although all caches have the same empty KEY_PREFIX."""
     other = cache_at(prefix="sessions")
     shared_store("memory:").put("order:1", "precious")
-    items = {f"k{number}": number for number in range(cache_store.BATCH_KEYS + 1)}
+    items = {f"k{number}": number for number in range(_cache_store.BATCH_KEYS + 1)}
     cache.set_many(items)
     other.set("k0", "other")
     cache.clear()

@@ -13,8 +13,8 @@ from django.core.exceptions import ImproperlyConfigured
 from django.test import override_settings
 
 import kvorum
-from kvorum.integrations import evicting_store
-from kvorum.integrations.circuit_breaker import FAILOVER_SECONDS
+from kvorum.integrations import _evicting_store
+from kvorum.integrations._circuit_breaker import FAILOVER_SECONDS
 from kvorum.integrations.django import KvorumCache, get_flags, get_store
 from kvorum.integrations.django.project import cache_arguments
 from kvorum.integrations.shared_store import close_shared_stores
@@ -157,7 +157,7 @@ def test_a_worker_waits_once_for_an_outage_and_still_uses_namespaces_that_answer
 
     plain, away = cache(), cache(prefix="away", max_size="1GiB")
     away.set("a", 1)
-    with silent(get_store()) as first, silent(evicting_store.find(get_store(), "away")) as second:
+    with silent(get_store()) as first, silent(_evicting_store.find(get_store(), "away")) as second:
         for _ in range(2):
             assert plain.set_many({"a": 1}) == away.set_many({"a": 1}) == ["a"]
             with pytest.raises(kvorum.DeadlineExceeded):

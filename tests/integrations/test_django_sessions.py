@@ -14,9 +14,9 @@ from django.test import Client, override_settings
 
 from kvorum import KV, PermissionDenied, SyncKV, Unavailable
 from kvorum._transport.namespace import NamespaceBackend
-from kvorum.integrations import cache_store, django_sessions
+from kvorum.integrations import _cache_store, django_sessions
+from kvorum.integrations._outage import Outage
 from kvorum.integrations.django_sessions import SessionStore
-from kvorum.integrations.outage import Outage
 from kvorum.integrations.shared_store import close_shared_stores, shared_store
 from kvorum.toolkit import DECLINED
 from tests.integrations import django_site
@@ -39,7 +39,7 @@ def ignoring_errors() -> Iterator[None]:
 
 @contextmanager
 def outage() -> Iterator[None]:
-    with patch.object(cache_store, "guard_sync", side_effect=Unavailable("no")):
+    with patch.object(_cache_store, "guard_sync", side_effect=Unavailable("no")):
         yield
 
 

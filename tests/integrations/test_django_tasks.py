@@ -19,8 +19,8 @@ from django.test import override_settings
 from django.utils import timezone
 
 import kvorum
-from kvorum._tools.admin.access import AccessAdmin
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.admin.access import AccessAdmin
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum.integrations import STORE_IS_AWAY
 from kvorum.integrations.django import get_store
 from kvorum.integrations.django.management.commands.kvorum_worker import Command

@@ -22,7 +22,7 @@ from limits.aio import strategies
 
 import kvorum
 from kvorum import KV
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from kvorum.integrations import STORE_IS_AWAY
 from kvorum.integrations.cachelib import KvorumCache
 from kvorum.integrations.limits import AsyncKvorumStorage

@@ -26,8 +26,8 @@ from limits.strategies import (
 )
 
 from kvorum import KV, InvalidTarget
-from kvorum._tools.local_cluster.cluster import LocalCluster
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum.errors import KvorumError, NoNodeReachable, Overloaded, QuotaExceeded
 from kvorum.integrations import limits as integration
 from kvorum.integrations.limits import AsyncKvorumStorage, KvorumStorage, check_moving_windows

@@ -8,7 +8,7 @@ from django.core.cache import caches
 from django.test import override_settings
 
 from kvorum import InvalidArgument, PermissionDenied
-from kvorum._tools.admin.access import AccessAdmin
+from kvorum._programs.admin.access import AccessAdmin
 from kvorum.integrations import cachelib
 from kvorum.integrations.django import KvorumCache, get_store
 from kvorum.integrations.shared_store import close_shared_stores, shared_store

@@ -22,8 +22,8 @@ from flask_session import Session
 from starlette.responses import Response
 
 from kvorum import KV
+from kvorum.integrations._session_merge import LoginFields
 from kvorum.integrations.cachelib import KvorumCache
-from kvorum.integrations.session_merge import LoginFields
 from kvorum.integrations.starlette import SessionMiddleware
 from kvorum.patterns import SessionStore
 from tests.integrations import django_site

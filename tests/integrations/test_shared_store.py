@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum.integrations.cachelib import KvorumCache
 from kvorum.integrations.limits import KvorumStorage
 from kvorum.integrations.shared_store import close_shared_stores, shared_store

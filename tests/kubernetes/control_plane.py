@@ -14,7 +14,7 @@ import yaml
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from kvorum._tools.local_cluster import processes
+from kvorum._programs.local_cluster import processes
 from tests.support.deploy.manifests import Object, program
 from tests.support.deploy.sandbox import PATH
 from tests.support.polling import WAIT_SECONDS, wait_for

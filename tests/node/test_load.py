@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 import kvorum
-from kvorum._tools.admin.cluster import ClusterAdmin
-from kvorum._tools.monitoring import node_status
+from kvorum._programs.admin.cluster import ClusterAdmin
+from kvorum._programs.monitoring import node_status
 from kvorum_node import load
 from kvorum_node.load import cpu_limit
 from kvorum_node.machine.listing import Listing

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.local_cluster.processes import free_ports
 from tests.support.etcd.gateways import Served
 from tests.support.polling import wait_for
 

@@ -7,7 +7,7 @@ import pytest
 
 import kvorum
 from kvorum import BatchInterrupted
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from kvorum.patterns import BatchProgress, batch_get, batch_put
 from tests.support.cluster import clusters
 

@@ -6,7 +6,7 @@ import pytest
 
 import kvorum
 from kvorum import KV
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from kvorum.patterns import chunked
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.asyncio(loop_scope="session")]

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from kvorum import KV
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from kvorum.patterns import Counter, ShardedCounter
 from tests.support.client.targets import open_stores
 from tests.support.eventually import eventually

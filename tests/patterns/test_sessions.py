@@ -18,7 +18,7 @@ import pytest
 from pydantic import BaseModel
 
 from kvorum import KV, InvalidArgument, InvalidToken, KvorumError, LimitExceeded
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from kvorum.codecs import BYTES
 from kvorum.patterns import Cache
 from kvorum.patterns.sessions import MAX_SESSION_BYTES, MAX_SESSION_PAGE, Session, SessionStore

@@ -12,7 +12,7 @@ import pytest
 
 import kvorum
 from kvorum import KV
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from kvorum.patterns.sessions import SessionStore
 from kvorum.patterns.sessions import sessions as module
 

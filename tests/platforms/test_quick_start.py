@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from tests.support.cluster import clusters
 from tests.support.pages import LOCAL_CLUSTER, blocks_of, commands_of
 from tests.support.platforms import IS_WINDOWS

@@ -15,8 +15,8 @@ import pytest
 
 import kvorum
 from kvorum._base.platform import system
-from kvorum._tools.local_cluster import processes
-from kvorum._tools.local_cluster.cluster import LocalCluster, PortTaken
+from kvorum._programs.local_cluster import processes
+from kvorum._programs.local_cluster.cluster import LocalCluster, PortTaken
 from kvorum.errors import DataDirectoryInUse
 from kvorum_node.storage.sync_mark import SyncMark
 from tests.support.pages import blocks_of

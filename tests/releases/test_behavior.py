@@ -27,9 +27,9 @@ def test_the_behavior_of_the_last_release_is_kept() -> None:
 def test_each_planted_break_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     package = shutil.copytree(ROOT / "client/kvorum", tmp_path / "kvorum")
     for file, old, new in (
-        ("_tools/cli/patterns/lock.py", "LOST: Final = 76", "LOST: Final = 77"),
-        ("_tools/cli/patterns/queue_view.py", '"priority": ', '"rank": '),
-        ("_tools/cli/data/status.py", '"stalled_members"', '"stalled"'),
+        ("_programs/cli/patterns/lock.py", "LOST: Final = 76", "LOST: Final = 77"),
+        ("_programs/cli/patterns/queue_view.py", '"priority": ', '"rank": '),
+        ("_programs/cli/data/status.py", '"stalled_members"', '"stalled"'),
         ("integrations/limits.py", '(key_prefix, "count")', '(key_prefix, "counter")'),
     ):
         (package / file).write_text((package / file).read_text("utf-8").replace(old, new), "utf-8")

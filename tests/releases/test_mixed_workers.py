@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from kvorum import errors
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from tests.releases import pattern_calls
 from tests.releases.pattern_calls import CALLS
 from tests.support.releases import PATTERNS, PREVIOUS

@@ -12,9 +12,9 @@ import pytest
 
 import kvorum
 from kvorum import KV, UniqueViolation, patterns
-from kvorum._tools.admin.access import AccessAdmin
-from kvorum._tools.local_cluster.cluster import LocalCluster
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.admin.access import AccessAdmin
+from kvorum._programs.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum_node.bootstrap.addresses import set_addresses
 from kvorum_node.config import NodeConfig
 from kvorum_node.machine import levels

@@ -58,7 +58,7 @@ def renumber_the_key_of_a_put(copy: Path) -> None:
 
 
 def test_each_planted_break_is_found(copy: Path) -> None:
-    replace(copy, "client/kvorum/_tools/cli/**/*.py", '"--once"', '"--single"')
+    replace(copy, "client/kvorum/_programs/cli/**/*.py", '"--once"', '"--single"')
     replace(copy, "node/**/*.py", "cluster_feature_level", "cluster_level")
     replace(copy, "node/**/*.py", '"/stoppable"', '"/may_stop"')
     replace(copy, "node/**/*.py", "rebuild_after_seconds", "rebuild_seconds")
@@ -69,7 +69,7 @@ def test_each_planted_break_is_found(copy: Path) -> None:
     replace(copy, "client/kvorum/patterns/cache/cache.py", r"(?<=\blease: Duration = )\w+", "99")
     replace(copy, "client/kvorum/integrations/starlette/*.py", r'(?<=cookie: str = )"\w+"', '"sid"')
     replace(
-        copy, "client/kvorum/_tools/cli/patterns/lock.py", "BUSY: Final = 75", "BUSY: Final = 74"
+        copy, "client/kvorum/_programs/cli/patterns/lock.py", "BUSY: Final = 75", "BUSY: Final = 74"
     )
     replace(copy, "node/kvorum_node/config.py", '"info"', '"warning"')
     replace(copy, "deploy/helm/kvorum/values.yaml", r"\nreplicas: 3", "\nreplicas: 5")
@@ -111,7 +111,7 @@ def test_an_addition_must_be_listed(copy: Path) -> None:
 
 
 def test_an_intended_break_needs_its_step_in_the_changelog(copy: Path) -> None:
-    replace(copy, "client/kvorum/_tools/cli/nodes/top.py", '"--once"', '"--single"')
+    replace(copy, "client/kvorum/_programs/cli/nodes/top.py", '"--once"', '"--single"')
     replace(copy, "client/kvorum/units.py", r"(?<=def parse_size\()", "base: int, /, ")
     step = "Write `--single`, and pass the base."
     steps = f"{step} {promises.upgrade_steps(copy)}"

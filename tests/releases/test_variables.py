@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 
 import kvorum
-from kvorum._tools.local_cluster.cluster import LocalCluster
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum._transport.cluster import blocking_sessions
 from tests.support.client.fake_server import FakeNode
 from tests.support.command_line import Store

@@ -12,8 +12,8 @@ import pytest
 import typer.testing
 from typer.testing import CliRunner, Result
 
-from kvorum._tools.cli.app import app
-from kvorum._tools.cli.commands import app_for
+from kvorum._programs.cli.app import app
+from kvorum._programs.cli.commands import app_for
 from kvorum.namespaces import Overview
 
 # The runner would convert all commands for each invocation, which takes longer than most commands.
@@ -60,7 +60,7 @@ class AdminStub:
     addresses: tuple[str, ...] = ()
 
     def install(self, monkeypatch: pytest.MonkeyPatch) -> Self:
-        monkeypatch.setattr("kvorum._tools.admin.cluster.ClusterAdmin", self._connect)
+        monkeypatch.setattr("kvorum._programs.admin.cluster.ClusterAdmin", self._connect)
         return self
 
     async def overview(self, address: str) -> Overview:

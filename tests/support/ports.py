@@ -16,8 +16,8 @@ from contextlib import closing, suppress
 
 import pytest
 
-from kvorum._tools.local_cluster import processes
-from kvorum._tools.local_cluster._port_reservation import VARIABLE
+from kvorum._programs.local_cluster import processes
+from kvorum._programs.local_cluster._port_reservation import VARIABLE
 
 PORTS = range(10_000, processes.FREE_PORTS.start)
 """Programs without an owner, such as earlier releases, choose other ports."""

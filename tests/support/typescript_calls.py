@@ -5,7 +5,7 @@ import os
 import subprocess
 from pathlib import Path
 
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.typescript import TypeScript
 

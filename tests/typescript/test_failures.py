@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import kvorum
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from tests.support.cluster import lasting_nodes as shared
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.seeds import seeds

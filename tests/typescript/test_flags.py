@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import kvorum
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from kvorum.patterns import FeatureFlags
 from tests.support.client.outages import unreachable_target
 from tests.support.cluster import lasting_nodes as shared

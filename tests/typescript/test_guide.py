@@ -12,8 +12,8 @@ import httpx
 import pytest
 
 import kvorum
-from kvorum._tools.local_cluster.cluster import LocalCluster
-from kvorum._tools.local_cluster.local_tls import create_certificates, tls_of, variables_of
+from kvorum._programs.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.local_tls import create_certificates, tls_of, variables_of
 from kvorum.patterns import Cache, Counter, Queue
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.typescript_manual import SHOP, START

@@ -14,9 +14,9 @@ import kvorum
 from kvorum import KV, UniqueViolation
 from kvorum._base.security.certificates import CertificateDirectory, Kind
 from kvorum._base.security.connection import Security
-from kvorum._tools.admin.access import AccessAdmin
-from kvorum._tools.local_cluster.cluster import LocalCluster
-from kvorum._tools.local_cluster.local_tls import certificates_of, create_certificates, tls_of
+from kvorum._programs.admin.access import AccessAdmin
+from kvorum._programs.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.local_tls import certificates_of, create_certificates, tls_of
 from kvorum.patterns import (
     Cache,
     Collection,

@@ -17,7 +17,7 @@ import pytest
 
 import kvorum
 from kvorum import KV
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.local_cluster.processes import free_ports
 from tests.support.node.served import config_at, serving
 from tests.support.typescript import connected
 from tests.support.workers import CURRENT, Worker, worker

@@ -16,8 +16,8 @@ import pytest
 import kvorum
 from kvorum import errors
 from kvorum._base.protocol.status import to_status
-from kvorum._tools.admin.access import AccessAdmin
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.admin.access import AccessAdmin
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum._transport.cluster import transitions
 from kvorum._transport.cluster.transitions import Event, Route, State
 from kvorumpb.v1.kv_pb2 import SessionResponse

@@ -8,7 +8,7 @@ import pytest
 
 import kvorum
 from kvorum import StreamFailed
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from kvorum.patterns import Stream
 from kvorum.patterns.stream.layout import prefix_of
 from tests.support.cluster import lasting_nodes as shared

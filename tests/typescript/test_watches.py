@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import kvorum
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from tests.support.client.fake_watches import (
     WatchingNode,
     balancer_with_a_refusing_node,

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from tests.support.cluster import lasting_nodes as shared
 from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.node.secured import SecuredNode

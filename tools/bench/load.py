@@ -15,7 +15,7 @@ from typing import Any, Final, TypeVar
 import kvorum
 from kvorum._base.network.channels import connect
 from kvorum._base.security.connection import Security
-from kvorum._tools.admin.cluster import ClusterAdmin
+from kvorum._programs.admin.cluster import ClusterAdmin
 from kvorumpb.v1.kv_pb2 import GetRequest, PutRequest
 from tools.bench.figures import Figure, measure
 

@@ -20,10 +20,10 @@ import psutil
 import kvorum
 from kvorum import TLS
 from kvorum._base.security.connection import Security
-from kvorum._tools.admin.access import AccessAdmin
-from kvorum._tools.local_cluster.cluster import LocalCluster, LocalNode
-from kvorum._tools.local_cluster.local_tls import create_certificates, tls_of
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.admin.access import AccessAdmin
+from kvorum._programs.local_cluster.cluster import LocalCluster, LocalNode
+from kvorum._programs.local_cluster.local_tls import create_certificates, tls_of
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum.limits import MIB
 from tools.bench import cgroups
 from tools.support.plain_http import ask, until

@@ -16,9 +16,9 @@ from random import Random
 from typing import Final
 
 import kvorum
-from kvorum._tools.admin.cluster import ClusterAdmin
-from kvorum._tools.local_cluster.cluster import PROBE_KEY
-from kvorum._tools.local_cluster.processes import ProcessState
+from kvorum._programs.admin.cluster import ClusterAdmin
+from kvorum._programs.local_cluster.cluster import PROBE_KEY
+from kvorum._programs.local_cluster.processes import ProcessState
 from kvorum.errors import KvorumError
 from kvorumpb.v1 import cluster_pb2
 from tools.chaos.disks import Disks

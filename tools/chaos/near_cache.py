@@ -30,7 +30,7 @@ from signal import SIGCONT, SIGKILL, SIGSTOP
 from typing import Final, NamedTuple, TextIO
 
 import kvorum
-from kvorum._tools.local_cluster import processes
+from kvorum._programs.local_cluster import processes
 from kvorum.errors import KvorumError
 from kvorum.patterns.sync import NearCache
 from tools.chaos.client import CALL_SECONDS, EPOCH_SECONDS, REGISTERS

@@ -15,11 +15,11 @@ from pathlib import Path
 from typing import Final
 
 from kvorum._base.protocol.namespaces import DEFAULT
-from kvorum._tools.admin.cluster import ClusterAdmin
-from kvorum._tools.local_cluster import processes
-from kvorum._tools.local_cluster.cluster import tail
-from kvorum._tools.local_cluster.cluster_file import ProcessIdentity
-from kvorum._tools.local_cluster.processes import ProcessState
+from kvorum._programs.admin.cluster import ClusterAdmin
+from kvorum._programs.local_cluster import processes
+from kvorum._programs.local_cluster.cluster import tail
+from kvorum._programs.local_cluster.cluster_file import ProcessIdentity
+from kvorum._programs.local_cluster.processes import ProcessState
 from kvorum.errors import KvorumError
 from kvorumpb.v1 import cluster_pb2
 from tools.chaos.disks import Disks

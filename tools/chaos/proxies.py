@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import AsyncExitStack, suppress
 from typing import Final, Self
 
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.local_cluster.processes import free_ports
 from tools.chaos.network import Place, Qualities, Quality
 from tools.support.port_forwards import CHUNK_BYTES, Link, Streams, port_of
 

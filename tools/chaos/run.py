@@ -25,10 +25,10 @@ from typing import Final
 
 import kvorum
 from kvorum import KV
-from kvorum._tools.local_cluster import processes
-from kvorum._tools.local_cluster.cluster import PROBE_KEY, tail
-from kvorum._tools.local_cluster.cluster_file import ProcessIdentity
-from kvorum._tools.local_cluster.processes import ProcessState
+from kvorum._programs.local_cluster import processes
+from kvorum._programs.local_cluster.cluster import PROBE_KEY, tail
+from kvorum._programs.local_cluster.cluster_file import ProcessIdentity
+from kvorum._programs.local_cluster.processes import ProcessState
 from kvorum.errors import KvorumError
 from tools.chaos import changes, near_cache
 from tools.chaos.changes import Changes

@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Final
 
-from kvorum._tools.local_cluster.cluster import tail
+from kvorum._programs.local_cluster.cluster import tail
 from kvorum.errors import KvorumError
 from tools.chaos.nodes import PATIENCE_SECONDS, TooLateError, dies_with_us
 from tools.drill import report

@@ -15,8 +15,8 @@ from typing import Any, Final
 
 import typer
 
-from kvorum._tools.cli.app import app
-from kvorum._tools.cli_base import durations
+from kvorum._programs.cli.app import app
+from kvorum._programs.cli_base import durations
 from kvorum_node.config import NodeConfig
 
 PAGE: Final = Path(__file__).resolve().parents[2] / "docs/reference/cli.md"

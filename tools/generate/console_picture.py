@@ -17,12 +17,12 @@ from playwright.async_api import async_playwright
 import kvorum
 from kvorum import KV
 from kvorum._base.security.connection import Security
-from kvorum._tools.admin.access import AccessAdmin
-from kvorum._tools.console.context import Console
-from kvorum._tools.console.monitor import Monitor
-from kvorum._tools.console.server import listen, serving
-from kvorum._tools.local_cluster.cluster import LocalCluster
-from kvorum._tools.local_cluster.local_tls import create_certificates, tls_of
+from kvorum._programs.admin.access import AccessAdmin
+from kvorum._programs.console.context import Console
+from kvorum._programs.console.monitor import Monitor
+from kvorum._programs.console.server import listen, serving
+from kvorum._programs.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.local_tls import create_certificates, tls_of
 
 PICTURE: Final = Path(__file__).resolve().parents[2] / "docs/console.png"
 LOAD_SECONDS: Final = 40

@@ -15,7 +15,7 @@ from typing import Final
 from prometheus_client.metrics import MetricWrapperBase
 from prometheus_client.metrics_core import Metric
 
-from kvorum._tools.etcd.server.metrics import Metrics
+from kvorum._programs.etcd.server.metrics import Metrics
 from kvorum_node.embedded import EmbeddedNode
 from kvorum_node.observability.metrics import registry_of
 

@@ -500,7 +500,7 @@ def pattern_modules() -> dict[str, str]:
     every = [name.name for node in imports for name in node.names]
     lines = [
         "from typing import TYPE_CHECKING",
-        "from kvorum._base.protocol.lazy_names import lazy_names",
+        "from kvorum._base.lazy_names import lazy_names",
         "if TYPE_CHECKING:",
         *(f"    from {homes.get(name, package)} import {name}" for name in every),
         f"__all__ = {sorted(every)!r}",

@@ -21,9 +21,9 @@ from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorP
 from kvorum_node.config import NodeConfig
 from tools.releases.defaults import default
 
-_TOOLS: Final = "kvorum._tools" if find_spec("kvorum._tools") else "kvorum"
-"""This file also runs with the packages of releases that have the other layout."""
-app: Final = import_module(f"{_TOOLS}.cli.app").app
+_PROGRAMS: Final = next(filter(find_spec, ("kvorum._programs", "kvorum._tools")), "kvorum")
+"""This file also runs with the packages of releases that have another layout."""
+app: Final = import_module(f"{_PROGRAMS}.cli.app").app
 
 VARIABLE: Final = re.compile(r"\bKVORUM_[A-Z_]*[A-Z]\b")
 

@@ -26,8 +26,8 @@ import typer.main
 import typer.testing
 
 import kvorum
-from kvorum._tools.cli.app import app
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.cli.app import app
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum.patterns import sync as patterns
 
 TIMEOUT_SECONDS: Final = 120

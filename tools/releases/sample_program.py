@@ -25,9 +25,9 @@ import typer.main
 import kvorum
 from kvorum import KV, IndexEntry, patterns
 
-_TOOLS: Final = "kvorum._tools" if find_spec("kvorum._tools") else "kvorum"
-"""This file also runs with the packages of releases that have the other layout."""
-app: Final = import_module(f"{_TOOLS}.cli.app").app
+_PROGRAMS: Final = next(filter(find_spec, ("kvorum._programs", "kvorum._tools")), "kvorum")
+"""This file also runs with the packages of releases that have another layout."""
+app: Final = import_module(f"{_PROGRAMS}.cli.app").app
 
 COMMANDS: Final = typer.main.get_command(app)
 TIMEOUT_SECONDS: Final = 300

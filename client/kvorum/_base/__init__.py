@@ -6,5 +6,11 @@
     network/    connections to nodes
     threads/    an event loop for blocking callers
 
-Each package imports only those before it, errors.py and limits.py.
+Each package imports only those before it, errors.py and limits.py. The modules beside them import
+no package except platform/:
+
+    atomic_file.py     writes files that are either complete or absent
+    switches.py        environment variables that turn a part of the client on or off
+    lazy_names.py      imports the names of a package when they are first used
+    version.py         the version of kvorum
 """

@@ -7,7 +7,8 @@
 Rules:
 
 - A circuit breaker stands for the calls to one group that have one timeout. Each call passes a
-  `Guard`. guarded.py creates those for the calls of a store, and the integrations their own.
+  `Guard`. breaker_backend.py creates those for the calls of a store, and the integrations their
+  own.
 - One that opens makes its peers suspect. Otherwise, an outage would block a worker once for each
   namespace, partition and integration.
 - This does not apply to peers with a longer timeout, whose calls may outlast a failover. Calls that

@@ -8,10 +8,10 @@ same keys and values, so an application can switch between them without losing s
 
 Django's engine reads a session before it saves it, and a logout between these two calls is undone.
 This engine saves a session with one write, which the store refuses if the session has ended.
-session_merge.py decides what is stored if another request has changed the session.
+_session_merge.py decides what is stored if another request has changed the session.
 
 Django deletes a cookie whose key names no session. That would undo a login which has just replaced
-the key, so this engine first asks successors.py, whose records have these keys in the cache:
+the key, so this engine first asks _successors.py, whose records have these keys in the cache:
 
     django.contrib.sessions.successor.N.KEY     what has replaced KEY; N counts from 0
 """
@@ -21,13 +21,13 @@ from typing import Any, Final, NamedTuple
 
 from kvorum.errors import KvorumError
 from kvorum.integrations import missing
-from kvorum.integrations.cache_store import dump
+from kvorum.integrations._cache_store import dump
+from kvorum.integrations._loaded_session import LoadedSession
+from kvorum.integrations._outage import Outage
+from kvorum.integrations._session_merge import Data, LoginFields
+from kvorum.integrations._successors import LOGIN, Successors
 from kvorum.integrations.django import KvorumCache
 from kvorum.integrations.django.cache import in_thread
-from kvorum.integrations.loaded_session import LoadedSession
-from kvorum.integrations.outage import Outage
-from kvorum.integrations.session_merge import Data, LoginFields
-from kvorum.integrations.successors import LOGIN, Successors
 
 try:
     from django.conf import settings

@@ -42,8 +42,8 @@ from kvorum.codecs import encode_key
 from kvorum.entry import Page
 from kvorum.errors import Conflict, InvalidArgument, KvorumError, OutOfBounds, QuotaExceeded
 from kvorum.integrations import missing
-from kvorum.integrations.circuit_breaker import FAILOVER_SECONDS, guard_sync, is_partly_away
-from kvorum.integrations.outage import Outage, ignoring
+from kvorum.integrations._circuit_breaker import FAILOVER_SECONDS, guard_sync, is_partly_away
+from kvorum.integrations._outage import Outage, ignoring
 from kvorum.integrations.shared_store import shared_store
 from kvorum.kv import KV
 from kvorum.limits import (

@@ -11,7 +11,7 @@ import kvorum
 from kvorum import SyncKV, limits
 
 if TYPE_CHECKING:
-    from kvorum._tools.local_cluster.cluster import LocalCluster
+    from kvorum._programs.local_cluster.cluster import LocalCluster
 
 T = TypeVar("T")
 

@@ -26,7 +26,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def kvorum_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
     """Three real nodes on free ports. A test that stops a node should restart it."""
     try:
-        from kvorum._tools.local_cluster.cluster import LocalCluster  # noqa: PLC0415 - it needs the extra
+        from kvorum._programs.local_cluster.cluster import LocalCluster  # noqa: PLC0415 - it needs the extra
 
         local = LocalCluster(tmp_path_factory.mktemp("kvorum") / "cluster")
         run_in_thread(local.up(nodes=3, base_port=0))

@@ -8,7 +8,7 @@ Rules:
 - An index needs the same permissions as a key with its name.
 - To renew or revoke a key lease, or to attach a key, a user must be allowed to write all its keys.
   The state machine checks this, because only it knows the keys at that moment. A user who reads a
-  key lease gets only the keys that it may read (requests/replies.py).
+  key lease gets only the keys that it may read (requests/write_replies.py).
 """
 
 from typing import NoReturn, assert_never

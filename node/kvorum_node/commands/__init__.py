@@ -9,12 +9,12 @@
     settings.py      collects the settings of a node, and explains errors in them
     generated/       the options of `kvorum node`, from config.py
 
-kvorum/_tools/cli/nodes/node_commands.py passes the commands to the command line.
+kvorum/_programs/cli/nodes/node_commands.py passes the commands to the command line.
 
 Rules of this package:
 
 - Besides the shared base, it imports only the modules for options and output in
-  kvorum/_tools/cli_base/.
+  kvorum/_programs/cli_base/.
 - A command imports the rest of the node inside its function. `kvorum --help` must be fast, and must
   work without the extra `node`.
 """

@@ -14,8 +14,8 @@ import typer
 from rich.markup import escape
 
 from kvorum._base.protocol.exposure import is_loopback
-from kvorum._tools.cli_base import console, paths
-from kvorum._tools.cli_base.options import JsonOption
+from kvorum._programs.cli_base import console, paths
+from kvorum._programs.cli_base.options import JsonOption
 from kvorum.errors import InvalidArgument
 
 if TYPE_CHECKING:

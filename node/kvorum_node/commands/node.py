@@ -14,7 +14,7 @@ from typing import Annotated, Final
 
 import typer
 
-from kvorum._tools.cli_base import console
+from kvorum._programs.cli_base import console
 from kvorum.errors import CertificateInvalid, how_to_install
 from kvorum_node.commands import settings
 from kvorum_node.commands.generated.options import OPTIONS

@@ -10,8 +10,8 @@ from typing import Annotated
 import typer
 from rich.markup import escape
 
-from kvorum._tools.cli_base import console, paths
-from kvorum._tools.cli_base.options import JsonOption
+from kvorum._programs.cli_base import console, paths
+from kvorum._programs.cli_base.options import JsonOption
 from kvorum.errors import InvalidArgument
 
 

@@ -25,8 +25,8 @@ from typing import TYPE_CHECKING, Any, Final
 import typer
 
 from kvorum._base.protocol.bounded_input import read_settings_file
-from kvorum._base.protocol.switches import BLOCKING_SESSIONS_VARIABLE, HELPER_VARIABLE
-from kvorum._tools.cli_base import text
+from kvorum._base.switches import BLOCKING_SESSIONS_VARIABLE, HELPER_VARIABLE
+from kvorum._programs.cli_base import text
 
 if TYPE_CHECKING:
     from pydantic import ValidationError

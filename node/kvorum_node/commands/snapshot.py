@@ -14,9 +14,9 @@ import typer
 from rich.markup import escape
 
 from kvorum import limits
-from kvorum._tools.cli_base import console, snapshot_view
-from kvorum._tools.cli_base.options import STDIN, JsonOption
-from kvorum._tools.cli_base.paths import open_source, size_of
+from kvorum._programs.cli_base import console, snapshot_view
+from kvorum._programs.cli_base.options import STDIN, JsonOption
+from kvorum._programs.cli_base.paths import open_source, size_of
 from kvorum.errors import StorageError
 from kvorum.units import format_size
 from kvorum_node.commands.init import (

@@ -71,7 +71,7 @@ class Members:
         self._not_leader = not_leader
         self._changes: list[_Change] = []
         self.sole_address = ""
-        """Replaces the stored address while this node is the only one (process/copies.py)."""
+        """Replaces the stored address while this node is the only one (copied_directory.py)."""
 
     @property
     def addresses(self) -> Mapping[NodeId, str]:

@@ -35,7 +35,7 @@ from kvorum_node.namespaces.view import not_found
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, NodeId, node_name, node_of
 from kvorum_node.requests.dispatch import Dispatcher
 from kvorum_node.requests.message import Emit
-from kvorum_node.requests.replies import refusals
+from kvorum_node.requests.write_replies import refusals
 from kvorum_node.watches import WatchHub
 from kvorumpb.v1.kv_pb2 import Call
 

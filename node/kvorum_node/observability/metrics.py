@@ -20,7 +20,7 @@ from prometheus_client.exposition import generate_latest
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
-from kvorum._base.protocol.version import installed_version
+from kvorum._base.version import installed_version
 from kvorum.errors import Code
 from kvorum_node.load import waited_seconds
 from kvorum_node.node import Node

@@ -18,7 +18,7 @@ class Inbound:
         self.was_reached: Final = asyncio.Event()
         """Set when a call to the address of this member has arrived in this process."""
         self.refusal = ""
-        """Why the node refuses clients and peers (process/copies.py). Empty if it serves them."""
+        """Why the node refuses clients and peers (process/copied_directory.py), or empty."""
 
     def is_connected(self, peer: NodeId) -> bool:
         """Whether the peer can send both heartbeats and log entries (transport.py)."""

@@ -35,7 +35,7 @@ from kvorum._base.network.channels import (
 )
 from kvorum._base.network.stream_errors import WRITE_ERRORS, original_error
 from kvorum._base.protocol.status import from_rpc_error
-from kvorum._base.protocol.version import installed_version
+from kvorum._base.version import installed_version
 from kvorum.errors import DataDirectoryLost, KvorumError, RemovedFromCluster
 from kvorum_node.background import cancel_tasks
 from kvorum_node.group.feature_level import Report

@@ -2,7 +2,8 @@
 
 Start: the admin port opens first. The node then determines its identity, from the data directory
 or, at the first start, from the settings. It opens the data directory, which can take long.
-Finally, it binds its ports and takes part in the cluster, unless it is a copy (copies.py).
+Finally, it binds its ports and takes part in the cluster, unless it is a copy
+(copied_directory.py).
 
 SIGTERM: a node that does not serve yet exits immediately. Otherwise, it reports that it is not
 ready, transfers its leadership, finishes pending calls, flushes its state and closes. A second
@@ -29,10 +30,10 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from kvorum._base.platform import system
-from kvorum._base.protocol.version import installed_version
 from kvorum._base.security.connection import Security
 from kvorum._base.security.diagnosis import find_reason
 from kvorum._base.security.handshake import NotYetValid
+from kvorum._base.version import installed_version
 from kvorum.errors import (
     CertificateInvalid,
     DataDirectoryLost,
@@ -59,7 +60,7 @@ from kvorum_node.observability.probes import Probes
 from kvorum_node.observability.security_status import SecurityStatus
 from kvorum_node.observability.slow_log import log_slowness
 from kvorum_node.process import logs
-from kvorum_node.process.copies import CopyGuard
+from kvorum_node.process.copied_directory import CopyGuard
 from kvorum_node.process.empty_port import EmptyPort
 from kvorum_node.process.exposure import OpenCluster, refuse_open_cluster, warn_daily
 from kvorum_node.process.garbage import WatchFreezer, freeze_imports

@@ -7,8 +7,8 @@ from kvorum.errors import PermissionDenied
 from kvorum_node.access.audit import Action, Audit
 from kvorum_node.access.authorizer import Caller
 from kvorum_node.requests.message import Emit
-from kvorum_node.requests.replies import observed
 from kvorum_node.requests.translation import PendingWrite
+from kvorum_node.requests.write_replies import observed
 from kvorumpb.v1.command_pb2 import OperationError, TransactionResult
 from kvorumpb.v1.kv_pb2 import Call, Reply
 

@@ -33,14 +33,14 @@ from kvorum_node.prefetch.rows import lists_one_key, rows_of_read
 from kvorum_node.requests.admission import Admission
 from kvorum_node.requests.long_reads import LongReads, counts_by_index
 from kvorum_node.requests.message import Answer, Message, timeout_seconds, too_late
-from kvorum_node.requests.replies import (
-    count_down_leases,
-    refusals,
-    result_reply,
-)
 from kvorum_node.requests.slow_calls import SLOW_SECONDS, SlowCalls
 from kvorum_node.requests.translation import (
     PendingRead,
+)
+from kvorum_node.requests.write_replies import (
+    count_down_leases,
+    refusals,
+    result_reply,
 )
 from kvorum_node.stats import Calls, clock
 from kvorumpb.v1.kv_pb2 import (

@@ -7,7 +7,7 @@ arrival.py           reads the requests of unary calls
 errors.py            ends calls with an error
 kv.py                reads and writes of clients: see unary.py and session.py
 assembly.py          joins the parts of the large calls of a session
-replies.py           the replies that a session has to send
+session_replies.py           the replies that a session has to send
 forwarder.py         decides which calls go to the leader, and sends them there
 routing.py           finds the group that an RPC selects
 relay.py             passes RPCs on to members that the client cannot reach

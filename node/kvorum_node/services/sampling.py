@@ -23,8 +23,8 @@ from kvorum import limits
 from kvorum.errors import InvalidArgument, NamespaceNotFound, Overloaded
 from kvorum_node.access.authorizer import Caller, client_name
 from kvorum_node.requests.message import Emit
-from kvorum_node.requests.replies import observed
 from kvorum_node.requests.subjects import MAX_NAME_BYTES, subjects_of_call
+from kvorum_node.requests.write_replies import observed
 from kvorum_node.stats import clock
 from kvorumpb.v1.cluster_pb2 import SampleCallsResponse, Traffic
 from kvorumpb.v1.kv_pb2 import Call, Reply

@@ -3,7 +3,7 @@
 Calls and replies above limits.MAX_BATCH_BYTES are sent in parts. Each message contains at most one
 part, next to small calls or replies, so a large value does not delay the others. Calls reserve
 memory (budget.py) until they are answered, and replies until they are written. assembly.py joins
-the parts of calls, and replies.py holds the replies.
+the parts of calls, and session_replies.py holds the replies.
 
 Rules:
 
@@ -32,8 +32,8 @@ from kvorum_node.requests.spreading import FEW_CALLS, Client
 from kvorum_node.services.assembly import Assembly
 from kvorum_node.services.errors import Context
 from kvorum_node.services.forwarder import Forwarder
-from kvorum_node.services.replies import MAX_WAIT_SECONDS, Replies
 from kvorum_node.services.sampling import Sample
+from kvorum_node.services.session_replies import MAX_WAIT_SECONDS, Replies
 from kvorum_node.unknown_fields import is_all_known
 from kvorumpb.v1.kv_pb2 import Call, Leadership, Reply, SessionRequest, SessionResponse
 

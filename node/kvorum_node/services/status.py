@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from kvorum._base.protocol.version import installed_version
+from kvorum._base.version import installed_version
 from kvorum_node.access.authorizer import Caller
 from kvorum_node.node import Node
 from kvorum_node.observability import descriptors

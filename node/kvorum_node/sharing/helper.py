@@ -26,7 +26,7 @@ from google.rpc.status_pb2 import Status
 
 from kvorum._base.platform import descriptors, system
 from kvorum._base.protocol.status import to_status
-from kvorum._base.protocol.version import installed_version
+from kvorum._base.version import installed_version
 from kvorum.errors import KvorumError, StorageError
 from kvorum_node.sharing.launcher import LOCK_DESCRIPTOR
 from kvorum_node.sharing.owner import Owner

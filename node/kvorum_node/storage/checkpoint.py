@@ -33,8 +33,8 @@ from typing import Final, Protocol, runtime_checkable
 from zlib import crc32
 
 from kvorum import limits
+from kvorum._base.atomic_file import write_durably
 from kvorum._base.platform.system import sync_data, sync_directory
-from kvorum._base.protocol.atomic_file import write_durably
 from kvorum.errors import StorageError
 from kvorum_node.storage.directory_lock import Reach, reporting
 from kvorum_node.storage.engine import Engine, FileHold

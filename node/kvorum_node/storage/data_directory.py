@@ -41,8 +41,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import Final, Self
 
+from kvorum._base.atomic_file import write_durably
 from kvorum._base.platform.system import is_root, sync_directory
-from kvorum._base.protocol.atomic_file import write_durably
 from kvorum.errors import (
     DataDirectoryMismatch,
     StateCorrupt,

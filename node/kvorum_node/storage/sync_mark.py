@@ -20,8 +20,8 @@ from pathlib import Path
 from typing import Final, Self
 from zlib import crc32
 
+from kvorum._base.atomic_file import write_durably
 from kvorum._base.platform import system
-from kvorum._base.protocol.atomic_file import write_durably
 from kvorum.errors import StorageError
 from kvorum_node.storage.engine import REPLACE_NODE
 

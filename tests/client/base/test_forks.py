@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvorum._base.platform import poller
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from tests.support.programs import run_program
 
 pytestmark = pytest.mark.slow
@@ -313,7 +313,7 @@ def recording(register):
     return record
 os.register_at_fork, atexit.register = recording(os.register_at_fork), recording(atexit.register)
 
-import kvorum, kvorum._tools.admin.cluster, kvorum.patterns.sync, kvorum_node.embedded
+import kvorum, kvorum._programs.admin.cluster, kvorum.patterns.sync, kvorum_node.embedded
 print(hooks)
 for _ in range(2):
     kvorum.open_sync(target).close()

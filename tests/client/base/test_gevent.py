@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from tests.support.programs import run_program
 
 pytestmark = pytest.mark.slow
@@ -135,7 +135,7 @@ def test_the_circuit_breaker_closes_for_a_greenlet_that_never_waits() -> None:
     """A refused call does not wait, so no other greenlet runs in a loop of such calls."""
     program = """
 import contextlib, time
-from kvorum.integrations.circuit_breaker import guard_sync
+from kvorum.integrations._circuit_breaker import guard_sync
 
 kv = shared_store(target)
 with contextlib.suppress(kvorum.DeadlineExceeded), guard_sync(kv, 5, "key"):

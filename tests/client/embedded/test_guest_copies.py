@@ -14,7 +14,7 @@ import pytest
 import kvorum
 from kvorum import NamespaceNotFound, StorageError, SyncTransaction, limits
 from kvorum._transport.cluster.backend import ClusterBackend
-from kvorum._transport.shared_directory import copies
+from kvorum._transport.shared_directory import guest_copies
 from kvorum.patterns.sync import batch_get
 from kvorum_node.storage.directory_lock import last_pid
 from tests.support.client.backends import backend_of
@@ -29,7 +29,7 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(autouse=True)
 def ordered_memory(monkeypatch):
     """Let the guests in this process use their copies for all reads, also on ARM."""
-    monkeypatch.setattr(copies, "HAS_ORDERED_MEMORY", True)
+    monkeypatch.setattr(guest_copies, "HAS_ORDERED_MEMORY", True)
 
 
 @pytest.fixture
@@ -122,15 +122,15 @@ def test_a_copy_does_not_outlive_its_key(owner, guest, ends_by, read):
     if ends_by == "lease":
         owner.put("a", 1, lease=owner.leases.grant(1000))
     assert read(guest, "a")
-    later = copies.steady_ns() + 1000 * 10**9
-    later_clock = patch.object(copies, "steady_ns", lambda: later)
+    later = guest_copies.steady_ns() + 1000 * 10**9
+    later_clock = patch.object(guest_copies, "steady_ns", lambda: later)
     with later_clock, without_the_owner(), pytest.raises(AskedTheOwner):
         read(guest, "a")
 
 
 def test_without_ordered_memory_only_plain_gets_use_copies(owner, guest, monkeypatch):
-    monkeypatch.setattr(copies, "HAS_ORDERED_MEMORY", False)
-    monkeypatch.setattr(copies.ChangeTable, "version", lambda *_: 0)  # The counters are late.
+    monkeypatch.setattr(guest_copies, "HAS_ORDERED_MEMORY", False)
+    monkeypatch.setattr(guest_copies.ChangeTable, "version", lambda *_: 0)  # The counters are late.
     values(guest)
     with without_the_owner():
         assert guest.get("a") == guest.run(lambda kv: kv.get("a"))

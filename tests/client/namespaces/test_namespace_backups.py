@@ -7,7 +7,7 @@ from hashlib import blake2b
 import pytest
 
 from kvorum._base.protocol.snapshot_file import SnapshotFile, SnapshotFileDamaged, SnapshotWriter
-from kvorum._tools.cli.nodes import snapshot_download
+from kvorum._programs.cli.nodes import snapshot_download
 from kvorum.errors import KvorumError, NamespaceNotFound, NoLeader, ShuttingDown, Unavailable
 from kvorumpb.v1.cluster_pb2 import BackupHeader, BackupTrailer, SaveSnapshotResponse
 from kvorumpb.v1.namespace_pb2 import NamespaceInfo

@@ -9,7 +9,7 @@ import pytest
 
 import kvorum
 from kvorum import NamespaceNotFound, QuotaExceeded
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from tests.support.client.backends import node_of
 from tests.support.eventually import eventually
 from tests.support.programs import run_program

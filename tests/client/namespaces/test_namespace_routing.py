@@ -11,8 +11,8 @@ import pytest
 
 import kvorum
 from kvorum import KV, Closed, NamespaceInfo, NamespaceNotFound
-from kvorum._tools.admin.cluster import ClusterAdmin
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.admin.cluster import ClusterAdmin
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from kvorum._transport import resolver
 from kvorum._transport.cluster import blocking_sessions, leader_search
 from kvorum_node.raft.types import GroupId

@@ -20,7 +20,7 @@ from kvorum import (
 )
 from kvorum._base.platform import grpc_stream
 from kvorum._base.threads.loop_thread import LoopThread
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from kvorum._transport.cluster import advice, blocking_sessions
 from kvorumpb.v1.kv_pb2 import Leadership, SessionResponse
 from tests.support.client.fake_server import FakeNode, Nodes, first, silent, succeed, target_of

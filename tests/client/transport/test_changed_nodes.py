@@ -10,7 +10,7 @@ import pytest
 
 import kvorum
 from kvorum import Compacted, NamespaceNotFound
-from kvorum._tools.admin.cluster import ClusterAdmin
+from kvorum._programs.admin.cluster import ClusterAdmin
 from kvorum.patterns import NearCache
 from kvorum_node.peers.first_contacts import FirstContacts
 from kvorumpb.v1.kv_pb2 import Leadership, SessionResponse

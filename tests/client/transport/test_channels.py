@@ -13,7 +13,7 @@ import pytest_asyncio
 
 from kvorum._base.network import channels as module
 from kvorum._base.network.channels import Channels
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.local_cluster.processes import free_ports
 from tests.support.eventually import eventually
 
 # grpc.aio has one poller for the process, which does not work well after its event loop has ended.

@@ -20,9 +20,9 @@ import kvorum
 from kvorum._base.network.channels import connect, connect_blocking, is_connected
 from kvorum._base.network.host_names import own_addresses
 from kvorum._base.network.stream_errors import original_error
-from kvorum._tools.cli.data.web_console import _listen
-from kvorum._tools.etcd.server.addresses import Address
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.cli.data.web_console import _listen
+from kvorum._programs.etcd.server.addresses import Address
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum.errors import InvalidArgument
 from tests.support.eventually import eventually
 from tests.support.node.secured import secured_node

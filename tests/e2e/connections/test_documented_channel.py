@@ -15,9 +15,9 @@ import pytest
 from google.protobuf.message import Message
 
 import kvorum
-from kvorum._tools.local_cluster.cluster import LocalCluster
-from kvorum._tools.local_cluster.partition import CannotPartition, Partition
-from kvorum._tools.local_cluster.rolling_restart import wait_until_ready
+from kvorum._programs.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.partition import CannotPartition, Partition
+from kvorum._programs.local_cluster.rolling_restart import wait_until_ready
 from kvorum_node.services.kv import SERVICE
 from kvorum_node.services.options import SERVER_OPTIONS
 from kvorum_node.services.unary import METHODS

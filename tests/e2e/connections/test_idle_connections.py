@@ -13,8 +13,8 @@ import pytest
 
 import kvorum
 from kvorum._base.security.connection import Security
-from kvorum._tools.admin.cluster import ClusterAdmin
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.admin.cluster import ClusterAdmin
+from kvorum._programs.local_cluster.processes import free_ports
 from tests.support.eventually import eventually
 from tests.support.node.secured import create_certificates
 

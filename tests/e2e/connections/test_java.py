@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import kvorum
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.node.secured import secured_node
 from tests.support.page_commands import commands_below

@@ -13,8 +13,8 @@ import pytest
 
 import kvorum
 from kvorum import DeadlineExceeded, limits
-from kvorum._tools.local_cluster.cluster import LocalCluster
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.processes import free_ports
 from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.node.secured import create_certificates
 
@@ -30,7 +30,7 @@ pytestmark = [
 PROGRAM = """
 import asyncio, sys
 import kvorum
-from kvorum._tools.admin.cluster import ClusterAdmin
+from kvorum._programs.admin.cluster import ClusterAdmin
 from kvorum._base.security.connection import Security
 
 async def main(address, ca):

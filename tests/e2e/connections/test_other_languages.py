@@ -13,7 +13,7 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSe
 from google.rpc import error_details_pb2, status_pb2
 
 import kvorum
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from kvorumpb.v1 import kv_pb2
 from tests.support.cluster.clusters import LASTING_LEADER
 from tests.support.eventually import DEADLINE_SECONDS

@@ -10,8 +10,8 @@ import pytest
 
 import kvorum
 from kvorum import KV, limits
-from kvorum._tools.admin.cluster import ClusterAdmin
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.admin.cluster import ClusterAdmin
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from kvorum._transport.cluster import leader_search
 from kvorum.errors import NoLeader
 from tests.support import command_line

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 

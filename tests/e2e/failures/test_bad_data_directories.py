@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum_node.config import NodeConfig
 from kvorum_node.process.server import NOT_TO_BE_RESTARTED
 from kvorum_node.storage.data_directory import Identity, Storage

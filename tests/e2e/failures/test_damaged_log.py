@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvorum import KV
-from kvorum._tools.local_cluster.cluster import LocalCluster, NodeFailed
+from kvorum._programs.local_cluster.cluster import LocalCluster, NodeFailed
 from tests.support.cluster.workload import Workload, agreed_content, assert_nothing_lost, followers
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.asyncio(loop_scope="session")]

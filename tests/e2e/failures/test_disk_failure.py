@@ -11,8 +11,8 @@ import pytest
 
 import kvorum
 from kvorum import KV
-from kvorum._tools.local_cluster import processes
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster import processes
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from kvorum.limits import KIB, MIB
 from tests.support.cluster.file_systems import small_file_system
 from tests.support.cluster.workload import Workload, assert_nothing_lost, followers, let_lead

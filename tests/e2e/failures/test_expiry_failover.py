@@ -13,9 +13,9 @@ import grpc.aio
 import pytest
 from google.protobuf.message import Message
 
-from kvorum._tools.local_cluster import processes
-from kvorum._tools.local_cluster.cluster import LocalCluster
-from kvorum._tools.local_cluster.cluster_file import ProcessIdentity
+from kvorum._programs.local_cluster import processes
+from kvorum._programs.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster_file import ProcessIdentity
 from kvorumpb.v1 import kv_pb2
 from kvorumpb.v1.command_pb2 import Operation, PutOperation, Transaction
 from tests.support.eventually import DEADLINE_SECONDS

@@ -6,8 +6,8 @@ import pytest
 
 import kvorum
 from kvorum import KV
-from kvorum._tools.admin.cluster import ClusterAdmin
-from kvorum._tools.local_cluster.cluster import LocalCluster, tail
+from kvorum._programs.admin.cluster import ClusterAdmin
+from kvorum._programs.local_cluster.cluster import LocalCluster, tail
 from tests.support.cluster import lasting_nodes as shared
 from tests.support.cluster.clusters import LASTING_LEADER
 from tests.support.cluster.workload import (

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 import kvorum
-from kvorum._tools.local_cluster.cluster import LocalCluster
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum_node.node import Node
 from kvorum_node.process.server import serve
 from kvorum_node.requests import spreading

@@ -8,7 +8,7 @@ import grpc.aio
 import pytest
 
 import kvorum
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from kvorumpb.v1.kv_pb2 import GetRequest, Origin, RegisterClientRequest, TxnRequest
 from tests.support.cluster.clusters import LASTING_LEADER
 from tests.support.eventually import DEADLINE_SECONDS

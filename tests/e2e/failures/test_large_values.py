@@ -16,7 +16,7 @@ import pytest_asyncio
 import kvorum
 from kvorum import KV, limits
 from kvorum._base.protocol.status import from_status
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from kvorum.errors import LimitExceeded
 from kvorum.limits import MIB
 from kvorumpb.v1 import kv_pb2

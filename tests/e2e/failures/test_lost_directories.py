@@ -5,9 +5,9 @@ import shutil
 import pytest
 
 from kvorum import KV
-from kvorum._tools.admin.cluster import ClusterAdmin
-from kvorum._tools.local_cluster.cluster import DataLost, LocalCluster
-from kvorum._tools.local_cluster.local_node import LocalNode
+from kvorum._programs.admin.cluster import ClusterAdmin
+from kvorum._programs.local_cluster.cluster import DataLost, LocalCluster
+from kvorum._programs.local_cluster.local_node import LocalNode
 from kvorum_node.process.server import NOT_TO_BE_RESTARTED
 from kvorumpb.v1 import cluster_pb2
 from tests.support.cluster.workload import (

@@ -13,12 +13,12 @@ import pytest
 
 import kvorum
 from kvorum._base.platform import system
-from kvorum._tools.admin.cluster import ClusterAdmin
-from kvorum._tools.local_cluster import partition
-from kvorum._tools.local_cluster.cluster import LocalCluster
-from kvorum._tools.local_cluster.cluster_file import NoClusterHere
-from kvorum._tools.local_cluster.partition import CannotPartition, Partition
-from kvorum._tools.local_cluster.rolling_restart import NotReady, rolling_restart
+from kvorum._programs.admin.cluster import ClusterAdmin
+from kvorum._programs.local_cluster import partition
+from kvorum._programs.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster_file import NoClusterHere
+from kvorum._programs.local_cluster.partition import CannotPartition, Partition
+from kvorum._programs.local_cluster.rolling_restart import NotReady, rolling_restart
 from kvorumpb.v1 import cluster_pb2
 from tests.support.cluster import lasting_nodes as shared
 from tests.support.cluster.clusters import PatientCluster

@@ -7,8 +7,8 @@ import pytest
 
 import kvorum
 from kvorum import KV, QuotaExceeded
-from kvorum._tools.admin.cluster import ClusterAdmin
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.admin.cluster import ClusterAdmin
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from kvorum.limits import MIB
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.asyncio(loop_scope="session")]

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import kvorum
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from tests.support import command_line
 from tests.support.cluster.clusters import LASTING_LEADER
 from tests.support.cluster.slow_disks import slow_disks

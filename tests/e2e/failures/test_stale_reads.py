@@ -14,11 +14,11 @@ import pytest
 import kvorum
 from kvorum import KV
 from kvorum._base.protocol.status import from_rpc_error, from_status
-from kvorum._tools.admin.cluster import ClusterAdmin
-from kvorum._tools.local_cluster import processes
-from kvorum._tools.local_cluster.cluster import LocalCluster
-from kvorum._tools.local_cluster.cluster_file import ProcessIdentity
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.admin.cluster import ClusterAdmin
+from kvorum._programs.local_cluster import processes
+from kvorum._programs.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster_file import ProcessIdentity
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum.errors import KvorumError, NoLeader, NotLeader, TooStale
 from kvorumpb.v1 import kv_pb2
 from kvorumpb.v1.cluster_pb2 import LEADER

@@ -8,7 +8,7 @@ import pytest
 
 import kvorum
 from kvorum import KV, Changes, Watch
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from kvorum.errors import KvorumError
 from tests.support.cluster import lasting_nodes as shared
 from tests.support.cluster.workload import followers, pause

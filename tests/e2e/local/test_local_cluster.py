@@ -16,9 +16,9 @@ from unittest import mock
 import pytest
 
 import kvorum
-from kvorum._tools.admin.cluster import ClusterAdmin
-from kvorum._tools.local_cluster import processes
-from kvorum._tools.local_cluster.cluster import (
+from kvorum._programs.admin.cluster import ClusterAdmin
+from kvorum._programs.local_cluster import processes
+from kvorum._programs.local_cluster.cluster import (
     DataLost,
     LocalCluster,
     NodeFailed,
@@ -26,14 +26,14 @@ from kvorum._tools.local_cluster.cluster import (
     PortTaken,
     UnknownNode,
 )
-from kvorum._tools.local_cluster.cluster_file import (
+from kvorum._programs.local_cluster.cluster_file import (
     FILE_NAME,
     ClusterFile,
     LocalClusterError,
     NoClusterHere,
     ProcessIdentity,
 )
-from kvorum._tools.local_cluster.processes import ProcessState
+from kvorum._programs.local_cluster.processes import ProcessState
 from tests.support.cluster import lasting_nodes as shared
 from tests.support.cluster.clusters import LASTING_LEADER
 from tests.support.cluster.node_processes import nodes_of
@@ -167,7 +167,7 @@ async def test_down_kills_a_node_that_does_not_obey_and_wipes_only_its_own_files
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await cluster.up(nodes=1, base_port=0, flags=FAST)
-    monkeypatch.setattr("kvorum._tools.local_cluster.cluster.STOP_SECONDS", 0.05)
+    monkeypatch.setattr("kvorum._programs.local_cluster.cluster.STOP_SECONDS", 0.05)
     send = processes.send
 
     def deaf(identity: ProcessIdentity | None, number: signal.Signals) -> bool:
@@ -297,7 +297,7 @@ async def test_a_removed_node_that_is_frozen_is_stopped(
     running: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The command must not wait, because a paused node cannot notice its removal."""
-    monkeypatch.setattr("kvorum._tools.local_cluster.cluster.STOP_SECONDS", 600)
+    monkeypatch.setattr("kvorum._programs.local_cluster.cluster.STOP_SECONDS", 600)
     victim = (await followers(running))[0].name
     running.pause(victim)
     async with asyncio.timeout(60):

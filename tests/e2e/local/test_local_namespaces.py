@@ -6,8 +6,8 @@ import json
 import pytest
 
 import kvorum
-from kvorum._tools.local_cluster import rolling_restart
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster import rolling_restart
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from tests.support import command_line
 from tests.support.cluster.workload import Workload, assert_found, until
 from tests.support.eventually import DEADLINE_SECONDS

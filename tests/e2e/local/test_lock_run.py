@@ -18,7 +18,7 @@ import pytest
 
 import kvorum
 from kvorum import SyncKV
-from kvorum._base.platform import guard
+from kvorum._base.platform import process_supervisor
 from kvorum.patterns.sync import Lock
 from kvorum.toolkit import GuardedProcess
 from tests.support.eventually import DEADLINE_SECONDS
@@ -136,15 +136,15 @@ def test_signals_reach_the_command_and_its_children_end_before_the_release(
     assert (process.communicate()[0], process.returncode) == ("", 128 + signal.SIGTERM)
 
 
-@pytest.mark.parametrize("fault", ["killed", "stopped", "guard killed"])
+@pytest.mark.parametrize("fault", ["killed", "stopped", "supervisor killed"])
 def test_all_processes_are_gone_before_the_next_holder_begins(
     store: SyncKV, start: Start, fault: str
 ) -> None:
     """A stopped kvorum renews nothing, like one that cannot reach the store."""
-    # The guard of a stopped kvorum has a twelfth of the TTL to kill the processes.
+    # The supervisor of a stopped kvorum has a twelfth of the TTL to kill the processes.
     process = start(STUBBORN, "--ttl", "12" if fault == "stopped" else "3")
     children = started(process)
-    if fault == "guard killed":
+    if fault == "supervisor killed":
         children[-1].parent().kill()
     else:
         os.killpg(process.pid, signal.SIGKILL if fault == "killed" else signal.SIGSTOP)
@@ -152,7 +152,9 @@ def test_all_processes_are_gone_before_the_next_holder_begins(
     assert running(children) == []
     process.send_signal(signal.SIGCONT)
     err = process.communicate()[1]
-    status, message = {"killed": (-9, ""), "stopped": (76, "was lost")}.get(fault, (1, "guard"))
+    status, message = {"killed": (-9, ""), "stopped": (76, "was lost")}.get(
+        fault, (1, "supervisor")
+    )
     assert (process.returncode, message in err) == (status, True)
 
 
@@ -178,12 +180,14 @@ kvorum.open_sync({str(data)!r}, helper=True)
 print(flush=True)
 time.sleep(600)"""
     script = f"""import sys, pathlib
-from kvorum._base.platform import guard
-guard._PROC = pathlib.Path({"/proc" if has_proc else str(tmp_path)!r})
-guard._main(*sys.argv[1:])"""
-    line = guard.command_line
+from kvorum._base.platform import process_supervisor
+process_supervisor._PROC = pathlib.Path({"/proc" if has_proc else str(tmp_path)!r})
+process_supervisor._main(*sys.argv[1:])"""
+    line = process_supervisor.command_line
     monkeypatch.setattr(
-        guard, "command_line", lambda *given: [sys.executable, "-c", script, *line(*given)[4:]]
+        process_supervisor,
+        "command_line",
+        lambda *given: [sys.executable, "-c", script, *line(*given)[4:]],
     )
     fifo = tmp_path / "ready"
     os.mkfifo(fifo)
@@ -212,8 +216,8 @@ def test_descendants_are_found_without_proc(
     """macOS has neither /proc, nor a way to adopt orphans."""
     if not Path("/bin/ps").exists():
         pytest.skip("no ps here")
-    monkeypatch.setattr(guard, "_PROC", tmp_path)
-    descendants = guard.Descendants(has_children=True)
+    monkeypatch.setattr(process_supervisor, "_PROC", tmp_path)
+    descendants = process_supervisor.Descendants(has_children=True)
     script = "sleep 600 & echo $!; read line"
     pipes = dict.fromkeys(("stdin", "stdout"), subprocess.PIPE)
     with subprocess.Popen(["sh", "-c", script], text=True, **pipes) as shell:

@@ -11,7 +11,7 @@ import psutil
 import pytest
 
 import kvorum
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from tests.support import other_systems
 from tools.support import shell
 
@@ -268,7 +268,7 @@ def test_windows_keeps_the_time_of_a_store_under_freezegun(windows: Machine) -> 
 
 PART_FILE = """
 from pathlib import Path
-from kvorum._tools.cli_base import part_file
+from kvorum._programs.cli_base import part_file
 try:
     with part_file.created(Path("out"), force=False), part_file.created(Path("out"), force=False):
         pass

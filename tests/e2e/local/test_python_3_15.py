@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from tests.support.pages import ROOT, blocks_of, programs_of
 
 PYTHON = os.environ.get("PYTHON_3_15", "")

@@ -12,7 +12,7 @@ import pytest
 
 import kvorum
 from kvorum._base.security.certificates import CertificateDirectory, Kind
-from kvorum._tools.local_cluster.cluster_file import FILE_NAME
+from kvorum._programs.local_cluster.cluster_file import FILE_NAME
 from kvorum.errors import Unavailable
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]

@@ -12,7 +12,7 @@ import pytest
 import kvorum
 from deploy.local import workload
 from deploy.local.workload import Workload
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from kvorum.errors import DeadlineExceeded, Unavailable
 from tests.support.cluster.workload import until
 from tests.support.eventually import eventually

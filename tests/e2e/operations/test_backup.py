@@ -14,8 +14,8 @@ import pytest
 
 import kvorum
 from kvorum import KV, IndexEntry, RateLimit
-from kvorum._tools.admin.cluster import ClusterAdmin
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.admin.cluster import ClusterAdmin
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from kvorum.errors import Compacted, Conflict, OutOfBounds, UniqueViolation
 from kvorum.limits import MIB
 from kvorum_node.bootstrap.recover import examine

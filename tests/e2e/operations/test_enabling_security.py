@@ -18,9 +18,9 @@ from kvorum import Unauthenticated
 from kvorum._base.security.certificates import CertificateDirectory, Kind
 from kvorum._base.security.connection import Security
 from kvorum._base.security.tls import TLS
-from kvorum._tools.admin.access import AccessAdmin
-from kvorum._tools.admin.cluster import ClusterAdmin, Status, Survey
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.admin.access import AccessAdmin
+from kvorum._programs.admin.cluster import ClusterAdmin, Status, Survey
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum.errors import KvorumError
 from tests.support.cluster.workload import Workload, until
 

@@ -13,9 +13,9 @@ import kvorum
 from kvorum._base.security.certificates import CertificateDirectory, Kind
 from kvorum._base.security.connection import Security
 from kvorum._base.security.tls import TLS
-from kvorum._tools.admin.access import AccessAdmin
-from kvorum._tools.admin.cluster import ClusterAdmin
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.admin.access import AccessAdmin
+from kvorum._programs.admin.cluster import ClusterAdmin
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum.errors import Unauthenticated
 from kvorum_node.storage.data_directory import stored_identity
 from tests.support import command_line

@@ -9,9 +9,9 @@ import pytest
 
 import kvorum
 from kvorum import KV
-from kvorum._tools.admin.cluster import ClusterAdmin
-from kvorum._tools.local_cluster.cluster import LocalCluster
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.admin.cluster import ClusterAdmin
+from kvorum._programs.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum_node.process.server import NOT_TO_BE_RESTARTED
 from kvorumpb.v1 import cluster_pb2
 from tests.support import command_line

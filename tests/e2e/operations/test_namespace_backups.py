@@ -12,7 +12,7 @@ import pytest_asyncio
 
 import kvorum
 from kvorum import KV
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from kvorum.errors import Compacted, KvorumError
 from kvorum_node.group.snapshots.revisions import SKIPPED_REVISIONS
 from kvorum_node.namespaces.store import SKIPPED_GROUPS

@@ -15,9 +15,9 @@ import pytest
 
 import kvorum
 from kvorum import KV, FeatureUnavailable
-from kvorum._tools.admin.cluster import ClusterAdmin
-from kvorum._tools.local_cluster.cluster import LocalCluster
-from kvorum._tools.local_cluster.rolling_restart import wait_until_ready
+from kvorum._programs.admin.cluster import ClusterAdmin
+from kvorum._programs.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.rolling_restart import wait_until_ready
 from kvorum.patterns import RateLimiter, Stream
 from kvorum_node.bootstrap.joining import CannotJoin, first_identity
 from kvorum_node.config import NodeConfig

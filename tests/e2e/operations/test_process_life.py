@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 import kvorum
-from kvorum._tools.admin.cluster import ClusterAdmin
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.admin.cluster import ClusterAdmin
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum_node.process.server import NOT_TO_BE_RESTARTED
 from tests.support.eventually import DEADLINE_SECONDS
 from tools.support import shell
@@ -88,7 +88,7 @@ class Node:
         self, *arguments: str, before: str = "", stdin: int | None = None
     ) -> subprocess.Popen[str]:
         """Start the node. The code `before` runs first."""
-        main = f"{before}\nfrom kvorum._tools.cli import main\nmain()"
+        main = f"{before}\nfrom kvorum._programs.cli import main\nmain()"
         self.process = subprocess.Popen(
             [sys.executable, "-c", main, *self.arguments, *arguments],
             stdin=subprocess.DEVNULL if stdin is None else stdin,

@@ -7,8 +7,8 @@ import shutil
 import pytest
 
 import kvorum
-from kvorum._tools.admin.cluster import ClusterAdmin
-from kvorum._tools.local_cluster.cluster import LocalCluster, LocalNode
+from kvorum._programs.admin.cluster import ClusterAdmin
+from kvorum._programs.local_cluster.cluster import LocalCluster, LocalNode
 from kvorumpb.v1 import cluster_pb2
 from tests.support import command_line
 from tests.support.cluster.workload import Workload, assert_nothing_lost, followers

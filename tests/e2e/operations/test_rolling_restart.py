@@ -10,12 +10,12 @@ from unittest import mock
 import pytest
 
 import kvorum
-from kvorum._tools.local_cluster import rolling_restart as module
-from kvorum._tools.local_cluster.cluster import LocalCluster
-from kvorum._tools.local_cluster.local_node import LocalNode, NodeReport
-from kvorum._tools.local_cluster.processes import ProcessState
-from kvorum._tools.local_cluster.rolling_restart import NotReady, rolling_restart
-from kvorum._tools.monitoring import placement
+from kvorum._programs.local_cluster import rolling_restart as module
+from kvorum._programs.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.local_node import LocalNode, NodeReport
+from kvorum._programs.local_cluster.processes import ProcessState
+from kvorum._programs.local_cluster.rolling_restart import NotReady, rolling_restart
+from kvorum._programs.monitoring import placement
 from kvorumpb.v1 import cluster_pb2
 from tests.support.cluster.clusters import LASTING_LEADER
 from tests.support.cluster.workload import Workload, assert_nothing_lost, running

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import kvorum
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from tests.support import command_line
 from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.pages import ROOT, commands_of

@@ -20,7 +20,7 @@ import pytest
 
 import kvorum
 from kvorum._base.security.certificates import CertificateDirectory, Kind
-from kvorum._tools.local_cluster import processes
+from kvorum._programs.local_cluster import processes
 from kvorum_node.commands.node import USAGE
 from kvorum_node.config import NodeConfig
 from kvorum_node.process.server import NOT_TO_BE_RESTARTED

@@ -9,10 +9,10 @@ import subprocess
 import pytest
 
 from kvorum import KV
-from kvorum._tools.admin.cluster import ClusterAdmin
-from kvorum._tools.local_cluster.cluster import LocalCluster
-from kvorum._tools.local_cluster.local_node import LocalNode
-from kvorum._tools.local_cluster.processes import ProcessState
+from kvorum._programs.admin.cluster import ClusterAdmin
+from kvorum._programs.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.local_node import LocalNode
+from kvorum._programs.local_cluster.processes import ProcessState
 from kvorum.errors import KvorumError
 from kvorum_node.process.server import NOT_TO_BE_RESTARTED
 from kvorum_node.raft.types import GroupId

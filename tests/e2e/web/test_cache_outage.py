@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from tests.support.cluster import clusters
 from tests.support.eventually import eventually
 from tests.support.web.web_servers import new_browser, running

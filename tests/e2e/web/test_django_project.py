@@ -12,7 +12,7 @@ import django
 import pytest
 
 import kvorum
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from kvorum.patterns.sync import Queue
 from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.polling import wait_for

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import kvorum
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from kvorum.patterns import FeatureFlags
 from kvorum_node.storage.directory_lock import last_pid
 from tests.support.cluster import lasting_nodes as shared

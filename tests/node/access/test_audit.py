@@ -12,9 +12,9 @@ import pytest
 
 import kvorum
 from kvorum import PermissionDenied, Unauthenticated
-from kvorum._tools.admin.access import AccessAdmin
-from kvorum._tools.admin.cluster import ClusterAdmin
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.admin.access import AccessAdmin
+from kvorum._programs.admin.cluster import ClusterAdmin
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum.errors import AccessChangeRefused, InvalidArgument, StorageError
 from kvorum_node.access.audit import MAX_REJECTIONS_PER_SECOND, Audit
 from kvorum_node.access.audit_fields import request_fields

@@ -13,8 +13,8 @@ import pytest
 from kvorum._base.network.channels import connect
 from kvorum._base.network.relaying import WANTS_FORWARDING, addressed_to
 from kvorum._base.security.connection import Security
-from kvorum._tools.admin.access import AccessAdmin
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.admin.access import AccessAdmin
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum.errors import PermissionDenied
 from kvorumpb.v1.cluster_pb2 import GetStatusRequest
 from kvorumpb.v1.kv_pb2 import PutRequest

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum._tools.admin.access import AccessAdmin
+from kvorum._programs.admin.access import AccessAdmin
 from kvorum.errors import PermissionDenied
 from kvorumpb.v1.namespace_pb2 import ChangeNamespacesRequest
 from tests.support.node.secured import secured_node

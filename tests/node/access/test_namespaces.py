@@ -21,8 +21,8 @@ import kvorum
 from kvorum._base.network.relaying import addressed_to
 from kvorum._base.protocol.status import from_status
 from kvorum._base.security.connection import Security
-from kvorum._tools.admin.access import AccessAdmin
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.admin.access import AccessAdmin
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum.errors import KvorumError, PermissionDenied, Unauthenticated, Unavailable
 from kvorum_node.namespaces.gate import Gate
 from kvorum_node.node import Node
@@ -292,7 +292,7 @@ async def test_a_revocation_reaches_a_leader_that_gets_no_entries_of_default(
     client = await cluster.client("fired", address)
     session, watches = Session(client, in_namespace("shop")), Watches(client, in_namespace("shop"))
     assert (await watches.begin(1, key=b"a:9")).HasField("begun")
-    monkeypatch.setattr("kvorum._tools.admin.access.APPLY_TIMEOUT_SECONDS", 0.0)
+    monkeypatch.setattr("kvorum._programs.admin.access.APPLY_TIMEOUT_SECONDS", 0.0)
     monkeypatch.setattr("kvorum_node.namespaces.gate.CATCH_UP_SECONDS", 0.0)
 
     with monkeypatch.context() as patch:

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from kvorum._tools.admin.access import AccessAdmin
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.admin.access import AccessAdmin
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum.errors import AccessChangeRefused
 from tests.support.node.served import config_at, serving
 

@@ -16,7 +16,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from kvorum._base.protocol import atomic_file
+from kvorum._base import atomic_file
 from kvorum._base.protocol.snapshot_file import SnapshotFile
 from kvorum_node.bootstrap import new_cluster
 from kvorum_node.raft.types import NodeId

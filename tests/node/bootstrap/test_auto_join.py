@@ -11,7 +11,7 @@ from typing import Any, Self
 import pytest
 
 from kvorum._base.network import host_names
-from kvorum._tools.admin.cluster import Status, Survey
+from kvorum._programs.admin.cluster import Status, Survey
 from kvorum.errors import (
     DataDirectoryMismatch,
     KvorumError,

@@ -14,7 +14,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvorum._base.protocol.snapshot_file import FILES, ROWS, SnapshotFileDamaged
-from kvorum._tools.cli.nodes import snapshot_download
+from kvorum._programs.cli.nodes import snapshot_download
 from kvorum.errors import StorageError
 from kvorum_node.bootstrap import new_cluster
 from kvorum_node.embedded import EmbeddedNode

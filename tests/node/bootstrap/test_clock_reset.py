@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import kvorum
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum.patterns import Queue, RateLimiter
 from kvorum_node.bootstrap import clock_reset
 from kvorum_node.group.log_clock import LogClock

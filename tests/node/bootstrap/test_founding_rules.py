@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from kvorum._tools.admin.cluster import Status, Survey
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.admin.cluster import Status, Survey
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum.errors import NoNodeReachable
 from kvorum_node.bootstrap import founding, new_cluster
 from kvorum_node.bootstrap.founding import Founding

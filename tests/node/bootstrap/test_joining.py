@@ -6,7 +6,7 @@ from typing import Any, Self
 
 import pytest
 
-from kvorum._tools.admin.cluster import Survey
+from kvorum._programs.admin.cluster import Survey
 from kvorum.errors import InvalidTarget, KvorumError, NoLeader, NoNodeReachable
 from kvorum_node.bootstrap import joining
 from kvorum_node.bootstrap.joining import CannotJoin, first_identity

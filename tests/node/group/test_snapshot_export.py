@@ -12,8 +12,8 @@ import pytest
 
 from kvorum import limits
 from kvorum._base.protocol.snapshot_file import FILES, ROWS, format_of
-from kvorum._tools.admin.cluster import ClusterAdmin
-from kvorum._tools.cli.nodes import snapshot_download as client
+from kvorum._programs.admin.cluster import ClusterAdmin
+from kvorum._programs.cli.nodes import snapshot_download as client
 from kvorum.errors import (
     DeadlineExceeded,
     KvorumError,

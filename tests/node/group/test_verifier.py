@@ -9,7 +9,7 @@ from unittest import mock
 
 import pytest
 
-from kvorum._tools.admin.cluster import ClusterAdmin
+from kvorum._programs.admin.cluster import ClusterAdmin
 from kvorum.errors import DeadlineExceeded, NoLeader, NotLeader, ShuttingDown, StateCorrupt
 from kvorum_node.background import cancel_tasks
 from kvorum_node.group import verifier

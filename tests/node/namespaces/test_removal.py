@@ -3,7 +3,7 @@
 import pytest
 
 from kvorum._base.security.connection import Security
-from kvorum._tools.admin.cluster import ClusterAdmin
+from kvorum._programs.admin.cluster import ClusterAdmin
 from kvorum.errors import MembershipChangeRefused, RemovedFromCluster
 from kvorum_node.group.timing import Timing
 from kvorum_node.namespaces import removal, reports

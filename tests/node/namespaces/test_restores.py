@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from kvorum._base.protocol.snapshot_file import FILES, ROWS
-from kvorum._tools.admin.cluster import ClusterAdmin
+from kvorum._programs.admin.cluster import ClusterAdmin
 from kvorum.errors import (
     InvalidArgument,
     KvorumError,

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum_node.bootstrap import joining
 from kvorum_node.config import NodeConfig
 from kvorum_node.node import Node

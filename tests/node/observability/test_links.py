@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 import kvorum
-from kvorum._tools.admin.cluster import ClusterAdmin
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.admin.cluster import ClusterAdmin
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum_node.config import NodeConfig
 from kvorum_node.observability import links, probes
 from kvorum_node.peers.transport import Transport

@@ -9,7 +9,7 @@ from urllib.request import urlopen
 import prometheus_client
 import pytest
 
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum_node.observability.metrics import render
 from kvorum_node.raft.types import NodeId
 from kvorum_node.requests.space import Bounds, Space

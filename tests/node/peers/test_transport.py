@@ -16,7 +16,7 @@ import pytest
 from kvorum import limits
 from kvorum._base.network import channels
 from kvorum._base.protocol.status import to_status
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum.errors import DataDirectoryLost, KvorumError, RemovedFromCluster
 from kvorum_node.group.snapshots.stream import CannotStore, Chunk, Header
 from kvorum_node.peers import transport, wire

@@ -18,8 +18,8 @@ from kvorum._base.security.certificates import CertificateDirectory, Kind
 from kvorum._base.security.connection import Security
 from kvorum._base.security.handshake import NotYetValid
 from kvorum._base.security.tls import TLS
-from kvorum._tools.admin.cluster import ClusterAdmin
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.admin.cluster import ClusterAdmin
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum.errors import CertificateInvalid, KvorumError, NoNodeReachable
 from kvorum_node.config import NodeConfig
 from kvorum_node.node import Node

@@ -14,8 +14,8 @@ from kvorum import CertificateInvalid
 from kvorum._base.security import files, handshake
 from kvorum._base.security.certificates import CertificateDirectory, Kind
 from kvorum._base.security.connection import Security
-from kvorum._tools.admin.cluster import ClusterAdmin
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.admin.cluster import ClusterAdmin
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum_node.peers.security import PeerSecurity
 from kvorum_node.process import certificates as process_certificates
 from kvorum_node.process.certificates import NodeCertificate

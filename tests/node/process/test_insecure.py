@@ -10,8 +10,8 @@ from pydantic import ValidationError
 
 import kvorum
 from kvorum._base.security.connection import Security
-from kvorum._tools.admin.access import AccessAdmin
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.admin.access import AccessAdmin
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum.errors import AccessChangeRefused, PermissionDenied, Unauthenticated
 from kvorum_node.background import cancel_tasks
 from kvorum_node.config import NodeConfig

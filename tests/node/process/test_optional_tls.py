@@ -11,8 +11,8 @@ import pytest
 
 import kvorum
 from kvorum._base.security.connection import Security
-from kvorum._tools.admin.cluster import ClusterAdmin
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.admin.cluster import ClusterAdmin
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum_node.node import Node
 from kvorum_node.process.exposure import find_warnings
 from kvorum_node.process.shared_port import SharedPort

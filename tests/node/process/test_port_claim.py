@@ -5,7 +5,7 @@ import socket
 import pytest
 
 from kvorum._base.network.port_claim import claim_port
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.local_cluster.processes import free_ports
 from tests.support.platforms import needs_linux
 
 

@@ -23,7 +23,7 @@ from grpc_reflection.v1alpha.reflection_pb2 import (
 
 import kvorum
 from kvorum import limits
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum.errors import DataDirectoryInUse, DataDirectoryMismatch, StorageError
 from kvorum_node.bootstrap.recover import force_new_cluster
 from kvorum_node.group.feature_level import Report

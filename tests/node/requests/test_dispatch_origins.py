@@ -14,7 +14,7 @@ from kvorum.errors import (
     UniqueViolation,
 )
 from kvorum_node.requests.dispatch import Dispatcher
-from kvorum_node.requests.replies import result_reply
+from kvorum_node.requests.write_replies import result_reply
 from kvorum_node.stats import Calls
 from kvorumpb.v1.command_pb2 import (
     IndexEntry,

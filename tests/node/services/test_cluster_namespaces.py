@@ -3,7 +3,7 @@
 import pytest
 
 from kvorum._base.security.connection import Security
-from kvorum._tools.admin.cluster import ClusterAdmin
+from kvorum._programs.admin.cluster import ClusterAdmin
 from kvorum.errors import CrossPartition, MembershipChangeRefused, NamespaceNotFound, NotLeader
 from kvorumpb.v1 import cluster_pb2
 from kvorumpb.v1.kv_pb2 import Call, PutRequest

@@ -11,8 +11,8 @@ import pytest
 import kvorum
 from kvorum._base.network.channels import connect
 from kvorum._base.protocol.status import from_rpc_error
-from kvorum._tools.admin.cluster import ClusterAdmin
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.admin.cluster import ClusterAdmin
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum.limits import MIB
 from kvorum_node.services import connections
 from kvorum_node.services.authentication import FORWARDED

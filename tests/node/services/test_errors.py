@@ -9,7 +9,7 @@ from google.rpc.status_pb2 import Status
 
 from kvorum import limits
 from kvorum._base.protocol.status import from_status, to_status
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum.errors import InvalidArgument, KvorumError, Overloaded, UniqueViolation
 from kvorum_node.services.errors import abort, fit
 from kvorumpb.v1 import cluster_pb2, kv_pb2

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from kvorum._base.network import channels
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum_node.config import NodeConfig
 from kvorum_node.process import ports, server
 from tests.support.eventually import eventually

@@ -10,7 +10,7 @@ import pytest
 import pytest_asyncio
 
 from kvorum._base.network.channels import connect
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum_node.services.observer import Observer
 from kvorum_node.stats import Rpc, Stats
 from tests.support.eventually import eventually

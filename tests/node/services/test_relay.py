@@ -17,9 +17,9 @@ from kvorum import InvalidArgument, PermissionDenied, Unauthenticated
 from kvorum._base.network.relaying import addressed_to
 from kvorum._base.security.certificates import CertificateDirectory, Kind
 from kvorum._base.security.connection import Security
-from kvorum._tools.admin.access import AccessAdmin
-from kvorum._tools.admin.cluster import ClusterAdmin
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.admin.access import AccessAdmin
+from kvorum._programs.admin.cluster import ClusterAdmin
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum_node.config import NodeConfig
 from kvorumpb.v1.cluster_pb2 import GetStatusResponse, SaveSnapshotResponse
 from kvorumpb.v1.namespace_pb2 import CreateNamespace

@@ -12,10 +12,10 @@ import pytest
 import kvorum
 from kvorum._base.network.endpoint import Endpoint
 from kvorum._base.network.relaying import WANTS_FORWARDING, addressed_to
-from kvorum._tools.admin.access import AccessAdmin
-from kvorum._tools.admin.cluster import ClusterAdmin
-from kvorum._tools.local_cluster.processes import free_ports
-from kvorum._tools.monitoring.busiest import find_busiest
+from kvorum._programs.admin.access import AccessAdmin
+from kvorum._programs.admin.cluster import ClusterAdmin
+from kvorum._programs.local_cluster.processes import free_ports
+from kvorum._programs.monitoring.busiest import find_busiest
 from kvorum.errors import Overloaded, PermissionDenied
 from kvorum_node.requests.spreading import Client, Spreader
 from kvorum_node.services import sampling

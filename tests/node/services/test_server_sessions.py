@@ -14,7 +14,7 @@ import pytest
 import pytest_asyncio
 
 from kvorum import limits
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum_node.budget import Budget, Share
 from kvorum_node.services.session import ServerSession
 from kvorumpb.v1 import kv_pb2

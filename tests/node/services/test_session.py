@@ -477,7 +477,7 @@ async def test_a_large_reply_without_memory_times_out(
 ) -> None:
     await store(stream, large=bytes(LARGE))
     held = stream.admission.replies.reserve(stream.admission.replies.maximum_bytes)
-    monkeypatch.setattr("kvorum_node.services.replies.MAX_WAIT_SECONDS", 0.05)
+    monkeypatch.setattr("kvorum_node.services.session_replies.MAX_WAIT_SECONDS", 0.05)
     await stream.send(get(1, b"large"))
     assert type(await stream.error(1)) is Overloaded
     held.release()
@@ -530,7 +530,7 @@ async def test_a_broken_stream_no_longer_waits_for_memory(n1: DrivenNode, stream
 async def test_a_forwarded_read_does_not_wait_for_memory(
     stream: Stream, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvorum_node.services.replies.MAX_WAIT_SECONDS", 3600)
+    monkeypatch.setattr("kvorum_node.services.session_replies.MAX_WAIT_SECONDS", 3600)
     await store(stream, large=bytes(LARGE))
     with stream.admission.replies.reserve(stream.admission.replies.maximum_bytes):
         await stream.send(Call(id=1, get={"key": b"large"}, source="ipv4:10.0.0.7"))
@@ -557,7 +557,7 @@ async def test_long_reads_do_not_block_other_streams(
     stream: Stream, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A transaction may read 20,000 records and return few: its size does not show the effort."""
-    monkeypatch.setattr("kvorum_node.services.replies.FILL_SECONDS", 0.0)
+    monkeypatch.setattr("kvorum_node.services.session_replies.FILL_SECONDS", 0.0)
     await stream.send(*(Call(id=number, get=GetRequest(key=b"k")) for number in range(1, 11)))
     await eventually(lambda: len(stream.replies) == 10)
     assert all(len(response.replies) <= 1 for response in stream.responses)
@@ -594,7 +594,7 @@ async def test_replies_of_long_reads_are_sent_before_further_reads_begin(
     stream: Stream, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise, they would collect in memory, even if the client reads none of them."""
-    monkeypatch.setattr("kvorum_node.services.replies.FILL_SECONDS", 3600.0)
+    monkeypatch.setattr("kvorum_node.services.session_replies.FILL_SECONDS", 3600.0)
     monkeypatch.setattr("kvorum_node.pacing.SLICE_SECONDS", 0.0)
     read = TxnRequest(transaction=commands.transaction(commands.get(b"a"), commands.get(b"b")))
     await stream.send(*(Call(id=number, txn=read) for number in range(100)))
@@ -605,7 +605,7 @@ async def test_replies_of_long_reads_are_sent_before_further_reads_begin(
 async def test_replies_that_are_ready_together_share_a_message(
     stream: Stream, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvorum_node.services.replies.FILL_SECONDS", 3600.0)
+    monkeypatch.setattr("kvorum_node.services.session_replies.FILL_SECONDS", 3600.0)
     await stream.send(Call(id=2, get=GetRequest(key=b"k", consistency=STALE)), Call(id=3))
     await stream.reply(3)
     assert stream.position_of(2) == stream.position_of(3)

@@ -13,8 +13,8 @@ import grpc.aio
 import pytest
 
 import kvorum
-from kvorum._tools.admin.cluster import ClusterAdmin
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.admin.cluster import ClusterAdmin
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum_node.group.snapshots.stream import Chunk, Header
 from kvorum_node.peers.transport import Transport
 from kvorum_node.raft.configuration import Configuration

@@ -7,7 +7,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorumpb.v1.kv_pb2 import GetRequest
 from tests.support.node.served import config_at, serving, until_serving
 

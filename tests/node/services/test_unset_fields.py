@@ -8,7 +8,7 @@ import grpc.aio
 import pytest
 
 import kvorum
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorumpb.v1.kv_pb2 import RegisterClientRequest, TxnRequest
 from tests.support.node.served import config_at, failure, serving
 

@@ -12,7 +12,7 @@ import pytest
 import pytest_asyncio
 
 from kvorum import limits
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum_node.node import Node
 from kvorum_node.raft.types import NodeId
 from kvorum_node.services.watch import SERVICE, WatchService

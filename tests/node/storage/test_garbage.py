@@ -96,7 +96,7 @@ def test_reviews_do_not_list_unchanged_blob_files_again(
     state.sync()
     set_free(monkeypatch, 0)
     listing = Mock(return_value={1: 70_000})
-    monkeypatch.setattr("kvorum_node.storage.rocks.copies.live_blob_bytes", listing)
+    monkeypatch.setattr("kvorum_node.storage.rocks.compaction_space.live_blob_bytes", listing)
     for _ in range(5):
         state.review_garbage()
     assert listing.call_count == 1

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from kvorum import PermissionDenied
-from kvorum._tools.admin.access import AccessAdmin
+from kvorum._programs.admin.access import AccessAdmin
 from kvorum.patterns import Collection, Index, Paginator
 from kvorum.patterns.collection import Catalogs
 from tests.support.node.secured import secured_node

@@ -13,7 +13,7 @@ import pytest_asyncio
 
 import kvorum
 from kvorum import KV, Conflict, UniqueViolation
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from kvorum.patterns import Collection, Index, Unique
 from tests.support.cluster.workload import agreed_content, until
 

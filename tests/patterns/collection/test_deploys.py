@@ -16,9 +16,9 @@ import pytest
 
 import kvorum
 from kvorum import KV, IndexEntry
-from kvorum._tools.importer import columns, rows
-from kvorum._tools.importer.other_stores import ValueEncoding
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.importer import columns, rows
+from kvorum._programs.importer.other_stores import ValueEncoding
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum.patterns.collection import Catalogs, reindexing
 from tests.support.client import collection_programs as programs
 from tests.support.client.collection_programs import Program, Workers, document, value_of

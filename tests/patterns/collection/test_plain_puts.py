@@ -6,7 +6,7 @@ import pytest
 
 import kvorum
 from kvorum import KV, IndexEntry, InvalidArgument, KvorumError, Transaction
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum.patterns import Collection, Unique, batch_put
 from kvorum_node.requests.translation import guard_records
 from kvorumpb.v1.command_pb2 import Command

@@ -12,7 +12,7 @@ import pytest
 
 import kvorum
 from kvorum import KV, Conflict, IndexRequired, InvalidArgument, UniqueViolation
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from kvorum.patterns import Collection, Index, Queue, Unique, sync
 from tests.support.client.round_trips import counting
 

@@ -10,7 +10,7 @@ from pydantic import BaseModel, model_validator
 
 import kvorum
 from kvorum import KV, IndexIncomplete, IndexRequired, UniqueViolation
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum.patterns import Collection, Index, Unique
 from kvorum.patterns.collection import Catalogs
 from tests.support.node.served import config_at, serving

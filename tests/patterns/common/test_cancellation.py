@@ -15,8 +15,8 @@ import pytest
 
 import kvorum
 from kvorum import LockTimeout, Transaction, toolkit
-from kvorum._tools.admin.cluster import ClusterAdmin
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.admin.cluster import ClusterAdmin
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from kvorum.patterns import (
     Cache,
     Collection,

@@ -14,7 +14,7 @@ from hypothesis import Phase, example, given, settings
 from hypothesis import strategies as st
 
 from kvorum import KV, limits
-from kvorum._tools.cli_base.store import OpenStore
+from kvorum._programs.cli_base.store import OpenStore
 from kvorum.patterns import (
     Cache,
     Collection,

@@ -14,7 +14,7 @@ from django.test import override_settings
 
 import kvorum
 from kvorum import KV, InvalidArgument, PermissionDenied, patterns
-from kvorum._tools.admin.access import AccessAdmin
+from kvorum._programs.admin.access import AccessAdmin
 from kvorum.integrations.django.management.commands.kvorum_worker import Command
 from kvorum.integrations.shared_store import close_shared_stores
 from kvorum.patterns import chunked

@@ -18,7 +18,7 @@ from google.protobuf import text_format
 
 import kvorum
 from kvorum import KV, keys
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum.patterns import (
     Cache,
     Collection,

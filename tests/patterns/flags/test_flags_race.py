@@ -7,7 +7,7 @@ import pytest
 
 import kvorum
 from kvorum import Conflict
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from kvorum.patterns.flags import FeatureFlags
 from kvorum.patterns.flags.rules import Reason
 

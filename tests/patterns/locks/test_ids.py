@@ -8,7 +8,7 @@ import pytest
 
 import kvorum
 from kvorum import InvalidArgument
-from kvorum._tools.admin.access import AccessAdmin
+from kvorum._programs.admin.access import AccessAdmin
 from kvorum.patterns import Election, Lock, Queue, Semaphore, read_line, sync
 from kvorum.patterns.permissions import prefixes
 from tests.support.node.secured import secured_node

@@ -17,7 +17,7 @@ import pytest
 
 import kvorum
 from kvorum import SyncKV
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from kvorum.patterns.sync import Election, Lock
 from tests.support.eventually import DEADLINE_SECONDS
 

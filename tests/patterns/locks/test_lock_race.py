@@ -18,7 +18,7 @@ import pytest
 
 import kvorum
 from kvorum import KV
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from tests.support.client.caches import eventually_true
 from tests.support.eventually import eventually
 

@@ -8,7 +8,7 @@ import pytest
 
 import kvorum
 from kvorum import QuotaExceeded, keys
-from kvorum._tools.admin.access import AccessAdmin
+from kvorum._programs.admin.access import AccessAdmin
 from kvorum.patterns import FinalError, Queue
 from kvorum.patterns.permissions import prefixes
 from kvorum.patterns.queue import consumer, layout, listing, search

@@ -12,7 +12,7 @@ import pytest
 import kvorum
 from kvorum import KV, InvalidArgument
 from kvorum._calls import renewed_lease
-from kvorum._tools.admin.access import AccessAdmin
+from kvorum._programs.admin.access import AccessAdmin
 from kvorum.patterns import Job, Outcome, Queue
 from kvorum.patterns.queue.worker import reporter, worker
 from tests.patterns.queue.child_handlers import fail_if, pack, pack_async, tell_process, write_both

@@ -14,7 +14,7 @@ import pytest
 
 import kvorum
 from kvorum import KV
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from kvorum.patterns import Queue
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(400)]

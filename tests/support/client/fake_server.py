@@ -20,7 +20,7 @@ import grpc.aio
 
 from kvorum import limits
 from kvorum._base.protocol.status import to_status
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum.errors import KvorumError, NotLeader
 from kvorumpb.v1.command_pb2 import OperationResult, TransactionResult
 from kvorumpb.v1.kv_pb2 import Call, CallPart, Leadership, Reply, SessionRequest, SessionResponse

@@ -11,7 +11,7 @@ import pytest
 
 import kvorum
 from kvorum import KV, SyncKV
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 
 TARGETS = (
     "memory",

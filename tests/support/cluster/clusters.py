@@ -18,11 +18,11 @@ import pytest
 
 import kvorum
 from kvorum import KvorumError, limits
-from kvorum._tools.admin.cluster import ClusterAdmin
-from kvorum._tools.local_cluster.cluster import LocalCluster
-from kvorum._tools.local_cluster.cluster_file import LocalClusterError, NoClusterHere
-from kvorum._tools.local_cluster.local_node import leader_of
-from kvorum._tools.local_cluster.processes import ProcessIdentity, ProcessState
+from kvorum._programs.admin.cluster import ClusterAdmin
+from kvorum._programs.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster_file import LocalClusterError, NoClusterHere
+from kvorum._programs.local_cluster.local_node import leader_of
+from kvorum._programs.local_cluster.processes import ProcessIdentity, ProcessState
 from kvorumpb.v1.cluster_pb2 import Member
 from tests.support.cluster.node_processes import nodes_of
 from tests.support.cluster.workload import agreed_content

@@ -20,9 +20,9 @@ import pytest_asyncio
 
 import kvorum
 from kvorum import limits
-from kvorum._tools.local_cluster.cluster import LocalCluster
-from kvorum._tools.local_cluster.cluster_file import NoClusterHere
-from kvorum._tools.local_cluster.processes import ProcessState
+from kvorum._programs.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster_file import NoClusterHere
+from kvorum._programs.local_cluster.processes import ProcessState
 from tests.support.cluster.clusters import PatientCluster
 from tests.support.cluster.node_processes import nodes_of
 

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from kvorum._tools.local_cluster import processes
-from kvorum._tools.local_cluster.cluster_file import ProcessIdentity
+from kvorum._programs.local_cluster import processes
+from kvorum._programs.local_cluster.cluster_file import ProcessIdentity
 from tools.support import slow_disk
 from tools.support.slow_disk import SlowDisk
 

@@ -8,9 +8,9 @@ from contextlib import suppress
 from typing import Self
 
 from kvorum import KV
-from kvorum._tools.admin.cluster import ClusterAdmin
-from kvorum._tools.local_cluster.cluster import LocalCluster, LocalNode
-from kvorum._tools.local_cluster.processes import ProcessState
+from kvorum._programs.admin.cluster import ClusterAdmin
+from kvorum._programs.local_cluster.cluster import LocalCluster, LocalNode
+from kvorum._programs.local_cluster.processes import ProcessState
 from kvorum.errors import KvorumError
 from kvorumpb.v1 import cluster_pb2
 from tests.support.eventually import DEADLINE_SECONDS

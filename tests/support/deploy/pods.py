@@ -14,7 +14,7 @@ from unittest.mock import patch
 
 import typer.main
 
-from kvorum._tools.cli.app import app
+from kvorum._programs.cli.app import app
 from kvorum_node.config import NodeConfig
 from kvorum_node.process import server
 from tests.support.command_line import kvorum

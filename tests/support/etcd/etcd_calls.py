@@ -6,8 +6,8 @@ from typing import Any
 from google.protobuf.message import Message
 
 from kvorum import KV
-from kvorum._tools.etcd.caller import Caller
-from kvorum._tools.etcd.methods import METHODS, Stream, Unary
+from kvorum._programs.etcd.caller import Caller
+from kvorum._programs.etcd.methods import METHODS, Stream, Unary
 
 
 def _method(name: str) -> Unary | Stream:

@@ -18,11 +18,11 @@ import grpc.aio
 from google.protobuf.message import Message
 
 import kvorum
-from kvorum._tools.admin.cluster import ClusterAdmin
-from kvorum._tools.etcd.server.addresses import Address
-from kvorum._tools.etcd.server.running import Settings, Urls, serving
-from kvorum._tools.etcd.server.users import Target
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.admin.cluster import ClusterAdmin
+from kvorum._programs.etcd.server.addresses import Address
+from kvorum._programs.etcd.server.running import Settings, Urls, serving
+from kvorum._programs.etcd.server.users import Target
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from tests.support.cluster.lasting_nodes import running_nodes
 
 ANY_PORT: Final = Address("127.0.0.1", 0)

@@ -10,7 +10,7 @@ from kvorum_node.access.authorizer import Caller
 from kvorum_node.pacing import Pacer
 from kvorum_node.requests.dispatch import Dispatcher
 from kvorum_node.requests.message import Answer
-from kvorum_node.requests.replies import deliver_replies
+from kvorum_node.requests.write_replies import deliver_replies
 from kvorumpb.v1.kv_pb2 import Call, DeleteRequest, GetRequest, PutRequest, Reply, TxnRequest
 from tools.support import commands
 

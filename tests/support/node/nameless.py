@@ -29,7 +29,7 @@ class Nameless:
         """Start the node. The code `before` runs first."""
         assert self.process is None or self.process.returncode is not None
         command = [
-            *(self.python, "-c", f"{before}\nfrom kvorum._tools.cli import main\nmain()"),
+            *(self.python, "-c", f"{before}\nimport runpy\nrunpy.run_module('kvorum')"),
             *("node", "--data-dir", str(self.directory), "--join", self.join),
             *("--listen", self.address),
             *([self.name] if self.name else []),

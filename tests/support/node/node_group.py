@@ -24,7 +24,7 @@ import grpc
 import grpc.aio
 import pytest
 
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum.errors import KvorumError, MembershipChangeRefused, Unavailable
 from kvorum_node.group.feature_level import Report
 from kvorum_node.group.timing import Timing

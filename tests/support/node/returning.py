@@ -6,7 +6,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 import kvorum
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.local_cluster.processes import free_ports
 from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.node.served import config_at, serving
 from tools.support.port_forwards import Link

@@ -10,8 +10,8 @@ import kvorum
 from kvorum._base.security.certificates import CertificateDirectory, Kind
 from kvorum._base.security.connection import Security
 from kvorum._base.security.tls import TLS
-from kvorum._tools.admin.access import AccessAdmin
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.admin.access import AccessAdmin
+from kvorum._programs.local_cluster.processes import free_ports
 from kvorum.opening import Opening
 from kvorum_node.config import NodeConfig
 from tests.support.node.served import config_at, serving

@@ -16,14 +16,14 @@ import kvorum
 from kvorum import KV, TLS, limits
 from kvorum._base.security.certificates import CertificateDirectory, Kind
 from kvorum._base.security.connection import Security
-from kvorum._tools.admin.access import AccessAdmin
-from kvorum._tools.console.app import create_app
-from kvorum._tools.console.context import Console
-from kvorum._tools.console.gate import Secrets
-from kvorum._tools.console.monitor import Monitor
-from kvorum._tools.console.server import Address, listen, serving
-from kvorum._tools.local_cluster.cluster import LocalCluster
-from kvorum._tools.local_cluster.local_tls import certificates_of, create_certificates
+from kvorum._programs.admin.access import AccessAdmin
+from kvorum._programs.console.app import create_app
+from kvorum._programs.console.context import Console
+from kvorum._programs.console.gate import Secrets
+from kvorum._programs.console.monitor import Monitor
+from kvorum._programs.console.server import Address, listen, serving
+from kvorum._programs.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.local_tls import certificates_of, create_certificates
 from tests.support.cluster.clusters import end
 
 ORIGIN = "http://127.0.0.1:7900"

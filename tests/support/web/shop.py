@@ -12,7 +12,7 @@ from pathlib import Path
 import httpx
 import psutil
 
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.local_cluster.processes import free_ports
 
 ROOT = Path(__file__).parents[3]
 START_SECONDS = 60

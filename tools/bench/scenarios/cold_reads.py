@@ -20,7 +20,7 @@ import typer
 
 import kvorum
 from kvorum import KV
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from kvorum.patterns import batch_get, batch_put
 from tools.bench import options, stores
 from tools.bench.figures import Row, percentile

@@ -32,7 +32,7 @@ from typing import Annotated, Final
 import typer
 
 import kvorum
-from kvorum._tools.admin.cluster import ClusterAdmin
+from kvorum._programs.admin.cluster import ClusterAdmin
 from tools.bench import clients, options, stores
 from tools.bench.clients import LOAD_RECORDS, TTL_SECONDS, VALUE
 from tools.bench.figures import Results, Row, medians

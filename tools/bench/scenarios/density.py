@@ -9,8 +9,8 @@ import typer
 
 import kvorum
 from kvorum import limits
-from kvorum._tools.admin.cluster import ClusterAdmin
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.admin.cluster import ClusterAdmin
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from tools.bench import options, stores
 from tools.bench.figures import Row, measure, percentile
 from tools.bench.load import apart, library_calls

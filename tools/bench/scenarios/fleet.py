@@ -27,7 +27,7 @@ from typing import Annotated, Final
 import typer
 
 import kvorum
-from kvorum._tools.local_cluster.local_tls import tls_of
+from kvorum._programs.local_cluster.local_tls import tls_of
 from tools.bench import cgroups, options, stores
 from tools.bench.figures import Figure, Results, Row, compare
 from tools.bench.load import GO_NEEDS, go_load

@@ -15,7 +15,7 @@ from typer import BadParameter, Option
 
 import kvorum
 from kvorum import KV
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from tools.bench import stores
 from tools.bench.figures import Row
 from tools.bench.scenarios.repeated_use import (

@@ -21,9 +21,9 @@ import typer
 
 import kvorum
 from kvorum import KV
-from kvorum._tools.admin.cluster import ClusterAdmin
-from kvorum._tools.cli.nodes.snapshot_download import save
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.admin.cluster import ClusterAdmin
+from kvorum._programs.cli.nodes.snapshot_download import save
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from kvorum.limits import MIB
 from kvorum.patterns import batch_put
 from tools.bench import cgroups, options, stores

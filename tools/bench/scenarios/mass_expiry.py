@@ -15,7 +15,7 @@ import typer
 
 import kvorum
 from kvorum import KV
-from kvorum._tools.local_cluster.cluster import LocalNode
+from kvorum._programs.local_cluster.cluster import LocalNode
 from kvorum.patterns import Put, batch_put
 from tools.bench import stores
 from tools.bench.figures import Row, percentile

@@ -23,7 +23,7 @@ from typer import BadParameter, Option
 
 import kvorum
 from kvorum import KV
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from kvorum.patterns import Cache, Collection, Index, Lock, Queue, RateLimiter, SessionStore
 from tools.bench import options, stores
 from tools.bench.figures import Row

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 
 import kvorum
-from kvorum._tools.local_cluster.local_tls import tls_of
+from kvorum._programs.local_cluster.local_tls import tls_of
 from tools.bench import options, stores
 from tools.bench.figures import Results, Row, compare, measure
 from tools.bench.stores import Nodes

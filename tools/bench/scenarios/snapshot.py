@@ -17,7 +17,7 @@ import typer
 
 import kvorum
 from kvorum import KV
-from kvorum._tools.local_cluster.cluster import LocalCluster
+from kvorum._programs.local_cluster.cluster import LocalCluster
 from kvorum.limits import MIB
 from kvorum.patterns import batch_put
 from tools.bench import options, stores

@@ -21,7 +21,7 @@ from typer import Option
 
 import kvorum
 from kvorum import patterns
-from kvorum._tools.local_cluster.cluster import LocalCluster, LocalNode
+from kvorum._programs.local_cluster.cluster import LocalCluster, LocalNode
 from kvorum.limits import MIB
 from tools.bench import stores
 from tools.bench.figures import Row

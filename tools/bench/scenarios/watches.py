@@ -22,7 +22,7 @@ from typer import Option
 
 import kvorum
 from kvorum import KV, Watch, limits
-from kvorum._tools.local_cluster.cluster import LocalCluster, LocalNode
+from kvorum._programs.local_cluster.cluster import LocalCluster, LocalNode
 from kvorumpb.v1.watch_pb2 import BeginWatch, WatchRequest, WatchResponse
 from tools.bench import options, stores
 from tools.bench.figures import Row

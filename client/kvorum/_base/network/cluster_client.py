@@ -1,7 +1,7 @@
 """The calls of the Cluster service that both nodes and administrators make.
 
 A node uses them to join a cluster and to verify its members.
-`kvorum._tools.admin.cluster.ClusterAdmin` adds the calls that only administrators make.
+`kvorum._programs.admin.cluster.ClusterAdmin` adds the calls that only administrators make.
 
 Rule: a change is only sent again if the answer says that it was not applied.
 """

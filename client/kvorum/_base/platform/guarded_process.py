@@ -1,4 +1,4 @@
-"""Starts a program below a guard (guard.py), which ends the program with all its descendants."""
+"""Starts a program below process_supervisor.py, which ends it with all its descendants."""
 
 import json
 import os
@@ -8,7 +8,7 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
-from kvorum._base.platform import guard
+from kvorum._base.platform import process_supervisor
 
 
 class GuardedProcess:
@@ -30,8 +30,8 @@ class GuardedProcess:
         with theirs:
             self._channel.sendall(b"until inf\n")
             try:
-                self._guard = subprocess.Popen(  # noqa: S603 - the caller's command
-                    guard.command_line(theirs, 0, command),
+                self._supervisor = subprocess.Popen(  # noqa: S603 - the caller's command
+                    process_supervisor.command_line(theirs, 0, command),
                     stdin=stdin,
                     pass_fds=[theirs.fileno(), *pass_fds],
                     env=env,
@@ -59,16 +59,17 @@ class GuardedProcess:
     def close(self) -> int:
         """Return the exit status, or the negative number of the signal that has ended the program.
 
-        If `fileno` is not readable yet, this kills the guard, and only the program's process group.
+        If `fileno` is not readable yet, this kills the supervisor, and only the program's process
+        group.
         """
         answer = b""
         with self._channel, suppress(OSError):
             answer = self._channel.recv(65_536)
         if not answer:
             with suppress(ProcessLookupError, PermissionError):
-                os.killpg(self._guard.pid, signal.SIGKILL)
-        status = self._guard.wait()
+                os.killpg(self._supervisor.pid, signal.SIGKILL)
+        status = self._supervisor.wait()
         if not answer:
             return status
-        outcome = guard.Outcome(*json.loads(answer))
+        outcome = process_supervisor.Outcome(*json.loads(answer))
         return 128 - outcome.status if outcome.is_killed else outcome.status

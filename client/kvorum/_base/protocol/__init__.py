@@ -14,10 +14,6 @@
     declined.py        the result of a fast path that leaves a call to the ordinary one
     backoff.py         the delays between the attempts of a call
     exposure.py        tells whether other machines can use a node
-    atomic_file.py     writes files that are either complete or absent
-    switches.py        environment variables that turn a part of the client on or off
-    lazy_names.py      imports the names of a package when they are first used
-    version.py         the version of kvorum
 
 A module belongs here only if both the node and the client need it.
 """

@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from kvorum._base.protocol.atomic_file import write_durably
+from kvorum._base.atomic_file import write_durably
 from kvorum._base.protocol.bounded_input import read_settings_file
 from kvorum.errors import CertificateInvalid, InvalidArgument
 

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from kvorum._base.network.channels import connect_blocking, host_name_of
 from kvorum._base.network.host_names import last_addresses
 from kvorum._base.platform.grpc_stream import BlockingChannel, BlockingStream, Unsupported
-from kvorum._base.protocol.switches import BLOCKING_SESSIONS_VARIABLE, read_switch
 from kvorum._base.security.connection import Security
+from kvorum._base.switches import BLOCKING_SESSIONS_VARIABLE, read_switch
 from kvorum.errors import Unavailable
 
 __all__ = ["BlockingChannel", "BlockingChannels", "BlockingStream", "Unsupported"]

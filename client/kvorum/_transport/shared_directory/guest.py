@@ -5,7 +5,7 @@ a restarted node: writes are retried and applied once, and watches continue. Thi
 guest that becomes the owner. Its unanswered calls and its watches continue through its own socket,
 and only new ones use the embedded backend.
 
-A get is answered from a copy of its last result, as long as the key is unchanged (copies.py).
+A get is answered from a copy of its last result, as long as the key is unchanged (guest_copies.py).
 
 A guest looks for an owner only while it has calls or watches. An idle process, such as a shell,
 therefore does not take the directory away from busy ones.
@@ -30,7 +30,7 @@ from kvorum._transport.cluster.retries import because
 from kvorum._transport.embedded.backend import EmbeddedBackend
 from kvorum._transport.embedded.node_thread import own_in_thread, refuse_own_thread
 from kvorum._transport.pending import Attempt, PendingCall, check_loop
-from kvorum._transport.shared_directory.copies import Copies, keys_to_copy
+from kvorum._transport.shared_directory.guest_copies import Copies, keys_to_copy
 from kvorum.errors import KvorumError
 from kvorumpb.v1.command_pb2 import Record
 from kvorumpb.v1.kv_pb2 import Call, Leadership, Reply

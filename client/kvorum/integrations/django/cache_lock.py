@@ -10,7 +10,7 @@ from typing import Final, Self
 
 from kvorum.durations import to_milliseconds
 from kvorum.errors import InvalidArgument, LockLost, LockTimeout
-from kvorum.integrations.circuit_breaker import FAILOVER_SECONDS, guard_sync
+from kvorum.integrations._circuit_breaker import FAILOVER_SECONDS, guard_sync
 from kvorum.kv import KV
 from kvorum.patterns.sync import Held, Lock
 from kvorum.sync import SyncKV

@@ -1,6 +1,6 @@
 """`request.session`: a dict in which libraries log users in and out by changing fields.
 
-The changes of a request are saved by the rule of session_merge.py. A change of a login field
+The changes of a request are saved by the rule of _session_merge.py. A change of a login field
 replaces the token in the same transaction. Every other write needs a valid token, so the store
 refuses it if the session has ended, or if a login field has changed since the request read it.
 """
@@ -13,7 +13,7 @@ from json import dumps
 from typing import Any, Self
 
 from kvorum.errors import InvalidArgument, QuotaExceeded
-from kvorum.integrations.session_merge import LoginFields, is_set
+from kvorum.integrations._session_merge import LoginFields, is_set
 from kvorum.integrations.starlette._request_session import RequestSession, _Cookie
 from kvorum.patterns import Session, SessionStore
 from kvorum.patterns.sessions import Fields

@@ -28,7 +28,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from kvorum.codecs import encode_key
 from kvorum.errors import InvalidArgument, KvorumError, QuotaExceeded
 from kvorum.integrations import STORE_IS_AWAY
-from kvorum.integrations.circuit_breaker import FAILOVER_SECONDS, guard, is_partly_away
+from kvorum.integrations._circuit_breaker import FAILOVER_SECONDS, guard, is_partly_away
 from kvorum.integrations.starlette.responses import (
     TRY_AGAIN_LATER,
     RequestRefused,

@@ -13,7 +13,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from kvorum.durations import Duration, to_milliseconds, to_seconds
 from kvorum.errors import InvalidArgument
 from kvorum.integrations import STORE_IS_AWAY
-from kvorum.integrations.session_merge import LoginFields
+from kvorum.integrations._session_merge import LoginFields
 from kvorum.integrations.starlette._request_session import RequestSession, _Cookie
 from kvorum.integrations.starlette._session_dict import DictSession
 from kvorum.integrations.starlette.responses import (

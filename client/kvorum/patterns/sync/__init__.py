@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from kvorum._base.protocol.lazy_names import lazy_names
+from kvorum._base.lazy_names import lazy_names
 
 if TYPE_CHECKING:
     from kvorum.patterns import (

@@ -4,7 +4,7 @@ engine.py      the engine, and what a crash may lose
 options.py     the options of a database
 scan.py        reads a range of keys
 key_lists.py   lets scans of small ranges avoid tombstones
-copies.py      limits compactions to the free space of the disk
+compaction_space.py      limits compactions to the free space of the disk
 errors.py      converts the exceptions of rocksdict
 """
 

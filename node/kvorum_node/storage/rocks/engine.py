@@ -77,7 +77,7 @@ from kvorum_node.storage.engine import REPLACE_NODE, Batch, Family, FileHold, Ro
 from kvorum_node.storage.file_budget import MIN_DATABASE_FILES, FileBudget
 from kvorum_node.storage.memory_budget import MAX_WRITE_BUFFERS, EngineBudget
 from kvorum_node.storage.pinned_folder import PinnedFolder
-from kvorum_node.storage.rocks import copies
+from kvorum_node.storage.rocks import compaction_space
 from kvorum_node.storage.rocks.errors import is_of_rocksdb, opening_error, storage_error
 from kvorum_node.storage.rocks.garbage import (
     Unflushed,
@@ -343,7 +343,7 @@ class RocksEngine:
 
     def hold_files(self) -> FileHold:
         try:
-            hold = FileHold(copies.live_bytes(self._database))
+            hold = FileHold(compaction_space.live_bytes(self._database))
         except Exception as error:  # rocksdict raises nothing more precise
             raise storage_error(f"cannot read {self._path}", error, self._folder) from error
         self._holds.add(hold)
@@ -501,7 +501,10 @@ class RocksEngine:
     def _must_wait(self, max_held_bytes: int | None) -> bool:
         self._rewrite.is_waiting = False
         if max_held_bytes is not None and (held := self._held_files()):
-            sizes, blobs = copies.live_bytes(self._database), copies.blob_files(self._database)
+            sizes, blobs = (
+                compaction_space.live_bytes(self._database),
+                compaction_space.blob_files(self._database),
+            )
             size = sum(sizes.get(file, 0) for file in held)
             garbage = sum(blobs[file].garbage_bytes for file in blobs.keys() - held)
             self._rewrite.is_waiting = rewrites.must_wait(size, max_held_bytes, garbage)
@@ -530,12 +533,14 @@ class RocksEngine:
         step = math.inf if max_held_bytes is None else max(max_held_bytes, rewrites.STEP_BYTES)
         # Each pass rewrites all tables, so smaller copies would multiply the disk writes.
         copied = max(step, self._property("rocksdb.live-sst-files-size"))
-        self._set_blob_cutoff(cutoff, room, min(copies.REWRITE_SHARE, copied / max(room, 1)))
+        self._set_blob_cutoff(
+            cutoff, room, min(compaction_space.REWRITE_SHARE, copied / max(room, 1))
+        )
         while not self._must_wait(max_held_bytes):
             if (room := self._room_bytes(min_free_bytes)) < 0 and min_free_bytes is not None:
                 break
-            size = max(COMPACTION_BYTES, min((1 - copies.REWRITE_SHARE) * room, step))
-            end = copies.end_of_part(self._database, rewrite.next_key, size)
+            size = max(COMPACTION_BYTES, min((1 - compaction_space.REWRITE_SHARE) * room, step))
+            end = compaction_space.end_of_part(self._database, rewrite.next_key, size)
             self._database.compact_range(rewrite.next_key or None, end, options)
             rewrite.next_key = b"" if end is None else end + b"\0"
             if end is None:
@@ -546,12 +551,12 @@ class RocksEngine:
         """Copy the oldest files that fit. This makes room for the next ones."""
         options = CompactOptions()
         options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
-        files = copies.live_blob_bytes(self._database)
+        files = compaction_space.live_blob_bytes(self._database)
         if self._rewrite.newest_blob_file is None:
             self._rewrite.newest_blob_file = max(files, default=0)
         while files and (oldest := min(files)) <= self._rewrite.newest_blob_file:
             garbage, blobs = self._blob_bytes()
-            room = copies.REWRITE_SHARE * self._room_bytes(min_free_bytes)
+            room = compaction_space.REWRITE_SHARE * self._room_bytes(min_free_bytes)
             is_clean = garbage <= rewrites.NEGLIGIBLE_SHARE * blobs
             is_done = is_clean and max(files.values()) <= _LARGE_BLOB_BYTES
             if is_done or files[oldest] > room:
@@ -559,7 +564,9 @@ class RocksEngine:
             self._garbage_before_copying = garbage
             is_complete = self._rewrite_tables(min_free_bytes, max_held_bytes, 1.0, options)
             self._garbage_before_copying = None
-            if not is_complete or oldest in (files := copies.live_blob_bytes(self._database)):
+            if not is_complete or oldest in (
+                files := compaction_space.live_blob_bytes(self._database)
+            ):
                 break
         if files:
             self._set_blob_cutoff(0.0)  # until the next review
@@ -615,7 +622,7 @@ class RocksEngine:
         if values != self._reviewed:
             self._reviewed = values
             cutoff = BLOB_AGE_CUTOFF if self._should_copy_blobs(garbage, blobs, free) else 0.0
-            self._set_blob_cutoff(cutoff, free, copies.BACKGROUND_SHARE)
+            self._set_blob_cutoff(cutoff, free, compaction_space.BACKGROUND_SHARE)
 
     def _should_copy_blobs(self, garbage: int, blobs: int, free: int) -> bool:
         """Whether compactions should copy blob files in order to free their garbage.
@@ -624,7 +631,7 @@ class RocksEngine:
         garbage of newer files only after they have copied all held files, so these copies must fit.
         """
         numbers = self._held_files()
-        files = copies.blob_files(self._database) if numbers and blobs else {}
+        files = compaction_space.blob_files(self._database) if numbers and blobs else {}
         held = [files[number] for number in numbers & files.keys()]
         room = rewrites.room_bytes(free, 0, rewrites.STEP_BYTES)
         if held and sum(file.live_bytes for file in held) > room:
@@ -643,8 +650,8 @@ class RocksEngine:
         """
         garbage, blobs = self._blob_bytes()
         if cutoff and blobs - garbage > share * room_bytes:
-            sizes = [*copies.live_blob_bytes(self._database).values()]
-            cutoff = copies.fitting_cutoff(sizes, cutoff, room_bytes, share)
+            sizes = [*compaction_space.live_blob_bytes(self._database).values()]
+            cutoff = compaction_space.fitting_cutoff(sizes, cutoff, room_bytes, share)
         if cutoff != self._blob_cutoff:
             self._database.set_options({"blob_garbage_collection_age_cutoff": str(cutoff)})
             self._blob_cutoff = cutoff

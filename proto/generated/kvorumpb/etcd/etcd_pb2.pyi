@@ -6,7 +6,7 @@ The messages of etcd's v3 API that the gateway `kvorum etcd` answers (docs/etcd.
 Messages and fields have etcd's names and numbers, so gRPC and JSON carry the same bytes. Only
 the package differs. A process has one registry of protobuf names, so with etcd's packages, a
 program could not import both kvorum and a client of etcd. A package name is only sent in the
-path of a method. kvorum/_tools/etcd/methods.py has these paths, and this file has no services.
+path of a method. kvorum/_programs/etcd/methods.py has these paths, and this file has no services.
 """
 
 from collections import abc as _abc

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from kvorum._tools.local_cluster.processes import free_ports
+from kvorum._programs.local_cluster.processes import free_ports
 
 pytestmark = pytest.mark.slow
 

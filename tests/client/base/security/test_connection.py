@@ -23,8 +23,8 @@ from kvorum._base.security import certificates as module
 from kvorum._base.security.certificates import CertificateDirectory, Kind
 from kvorum._base.security.connection import Security, read_token
 from kvorum._base.security.diagnosis import find_tls_problem
-from kvorum._tools.admin.access import AccessAdmin
-from kvorum._tools.admin.cluster import ClusterAdmin
+from kvorum._programs.admin.access import AccessAdmin
+from kvorum._programs.admin.cluster import ClusterAdmin
 from kvorum.errors import KvorumError, NoNodeReachable
 from tests.support.node.secured import SecuredNode, secured_node
 

@@ -2,10 +2,10 @@
 
 - A child is a new interpreter on all systems. A fork would inherit threads, locks and connections.
 - A child has its own session, so Ctrl-C reaches only the worker.
-- A child runs below a guard process. The guard kills the child and all programs that the handler
+- A child runs below a supervisor. The supervisor kills the child and all programs that the handler
   has started, also if the worker has died. A thread in the child could not do this while the
   handler holds the GIL.
-- The guard keeps the child's socket open until all these processes have ended.
+- The supervisor keeps the child's socket open until all these processes have ended.
 
 Messages are pickles. They only pass between the worker and its own children.
 """
@@ -37,7 +37,7 @@ _LENGTH: Final = struct.Struct("!Q")
 _EXIT_SECONDS: Final = 2.0
 """How long a child without a job has for its `atexit` functions."""
 _KILL_SECONDS: Final = 4.0
-"""How long the worker waits for the guard. The system can refuse to kill a program."""
+"""How long the worker waits for the supervisor. The system can refuse to kill a program."""
 
 _is_importing_main = False
 

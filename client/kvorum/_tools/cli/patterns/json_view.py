@@ -1,9 +1,0 @@
-"""The output of `--json`, in the same form for all patterns."""
-
-from kvorum._tools.cli_base import console
-from kvorum._tools.json_lines import json_text
-
-
-def print_json(content: object) -> None:
-    """Print one line of JSON to stdout."""
-    console.write(json_text.dump_line(content))
