@@ -16,10 +16,3 @@
 All kinds of stores use the same messages and the same state machine. The code above this package
 does not know which kind it uses.
 """
-
-import logging
-
-# Without this, Python writes warnings to stderr if the program does not configure logging.
-# Patterns and integrations have no such handler, because they warn of errors that no call raises.
-logging.getLogger("kvorum.client").addHandler(logging.NullHandler())
-logging.getLogger("kvorum.node").addHandler(logging.NullHandler())

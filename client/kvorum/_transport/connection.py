@@ -15,6 +15,7 @@ The backend and the thread end with the last reference to their connection (drop
 """
 
 import asyncio
+import logging
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import closing, suppress
@@ -43,6 +44,12 @@ from kvorumpb.v1.kv_pb2 import Call, Reply
 T = TypeVar("T")
 
 Opener = Callable[[], Coroutine[Any, Any, RootBackend]]
+
+# Without this, Python writes warnings to stderr if the program does not configure logging.
+# Patterns and integrations have no such handler, because they warn of errors that no call raises.
+# Every store imports this module, and a node process does not.
+logging.getLogger("kvorum.client").addHandler(logging.NullHandler())
+logging.getLogger("kvorum.node").addHandler(logging.NullHandler())
 
 
 class Connection:
