@@ -76,6 +76,7 @@ CLIENT_LAYERS = (
     "_base.threads",
     "entry",
     "keys",
+    "_transport.session",
     "_transport",
     "durations",
     "codecs",
@@ -164,10 +165,17 @@ def test_a_name_without_an_underscore_is_in_the_manual() -> None:
 
 
 def test_the_node_imports_only_the_base_from_the_client() -> None:
-    """Its commands also use the options and the output of the command line."""
+    """Two of its packages use more.
+
+    The commands use the options and the output of the command line. The services use the session
+    of a client, on which a follower forwards calls.
+    """
     shared = ["console", "durations", "options", "paths", "root", "snapshot_view", "text"]
     allowed = {f"kvorum.{layer}" for layer in BASE}
-    for_commands = allowed | {f"kvorum._programs.cli_base.{name}" for name in shared}
+    also = {
+        "commands": {f"kvorum._programs.cli_base.{name}" for name in shared},
+        "services": {"kvorum._transport.session"},
+    }
     wrong = {
         f"{path.relative_to(NODE)} imports {module}"
         for path in sources(NODE)
@@ -176,7 +184,7 @@ def test_the_node_imports_only_the_base_from_the_client() -> None:
         and module not in ("kvorum", "kvorum._programs.cli_base")  # the imported names are checked
         and not any(
             is_under(module, package)
-            for package in (for_commands if NODE / "commands" in path.parents else allowed)
+            for package in allowed | also.get(path.relative_to(NODE).parts[0], set())
         )
     }
     assert wrong == set()

@@ -1,7 +1,7 @@
 """The code below the library. The node uses it too, except for threads/.
 
     platform/   forks, gevent, clocks, and the differences between operating systems
-    protocol/   formats, and the rules for calls, batches, errors and partitions
+    protocol/   formats, and the rules for calls, errors and partitions
     security/   TLS, certificates and tokens
     network/    connections to nodes
     threads/    an event loop for blocking callers

@@ -29,7 +29,7 @@ WINDOW_SECONDS: Final = 0.5
 """The leader adjusts the share, and advises a session, at most once in this time."""
 FEW_SESSIONS: Final = 24
 """Up to this number of sessions, none gets advice. Each of two followers needs more than eight
-clients to form batches (kvorum/_base/protocol/batching.py), and a blocking client can have two
+clients to form batches (kvorum/_transport/session/batching.py), and a blocking client can have two
 sessions.
 """
 FEW_CALLS: Final = 8

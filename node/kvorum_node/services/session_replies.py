@@ -11,8 +11,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from kvorum import limits
-from kvorum._base.protocol.framing import element_header
 from kvorum._base.protocol.status import to_status
+from kvorum._transport.session.framing import element_header
 from kvorum.errors import Overloaded
 from kvorum_node.budget import RETRY_DELAY_MS, SMALL_BYTES, Reservation, Share, give_up
 from kvorum_node.load import stalls

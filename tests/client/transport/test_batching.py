@@ -5,8 +5,13 @@ import math
 
 import pytest
 
-from kvorum._base.protocol.batching import FEW_CALLS, MAX_WAIT_SECONDS, MIN_WAIT_SECONDS, Batching
-from kvorum._base.protocol.outbox import MAX_CALLS_IN_FLIGHT, Outbox, OutgoingCall
+from kvorum._transport.session.batching import (
+    FEW_CALLS,
+    MAX_WAIT_SECONDS,
+    MIN_WAIT_SECONDS,
+    Batching,
+)
+from kvorum._transport.session.outbox import MAX_CALLS_IN_FLIGHT, Outbox, OutgoingCall
 from kvorumpb.v1.kv_pb2 import Call, Reply, SessionRequest, SessionResponse
 
 

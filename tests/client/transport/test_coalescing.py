@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from kvorum import KV, limits
-from kvorum._base.protocol.batching import MAX_WAIT_SECONDS
+from kvorum._transport.session.batching import MAX_WAIT_SECONDS
 from tests.support.client.backends import hold_batches, leader_session
 from tests.support.client.fake_server import Nodes, silent, succeed
 from tests.support.eventually import eventually

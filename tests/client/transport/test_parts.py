@@ -7,8 +7,8 @@ from functools import partial
 import pytest
 
 from kvorum import KV, DeadlineExceeded, NoNodeReachable, Overloaded, limits
-from kvorum._base.protocol.outbox import Outbox, OutgoingCall
 from kvorum._transport.cluster import leader_search
+from kvorum._transport.session.outbox import Outbox, OutgoingCall
 from kvorum.limits import MIB
 from kvorumpb.v1.kv_pb2 import Call, CallPart, Reply, ReplyPart, SessionRequest, SessionResponse
 from tests.support.client.backends import hold_batches

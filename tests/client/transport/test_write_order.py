@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from kvorum import KV, DeadlineExceeded, OutcomeUnknown, Overloaded, limits
-from kvorum._base.protocol import outbox
 from kvorum._transport.cluster import advice, backend, follower_calls, patience
+from kvorum._transport.session import outbox
 from kvorumpb.v1.kv_pb2 import Call
 from tests.support.client.backends import advise, follower_in_use
 from tests.support.client.fake_server import FakeNode, Nodes, first, not_leader, silent, succeed

@@ -14,8 +14,8 @@ from grpc.aio._call import StreamStreamCall, StreamUnaryCall
 
 from kvorum._base.network.channels import connect
 from kvorum._base.network.cluster_view import Route
-from kvorum._base.network.session_stream import SessionStream
 from kvorum._programs.admin.cluster import ClusterAdmin
+from kvorum._transport.session.stream import SessionStream
 from kvorum.errors import OutcomeUnknown
 from kvorum_node.group.snapshots import transfer
 from kvorumpb.v1.namespace_pb2 import CreateNamespace

@@ -17,9 +17,9 @@ from google.protobuf.message import Message
 import kvorum
 from kvorum import limits
 from kvorum._base.network.relaying import WANTS_FORWARDING, addressed_to
-from kvorum._base.protocol.batching import FEW_CALLS
 from kvorum._base.protocol.status import to_status
 from kvorum._programs.local_cluster.processes import free_ports
+from kvorum._transport.session.batching import FEW_CALLS
 from kvorum.errors import KvorumError, LimitExceeded, NotLeader, ResultForgotten
 from kvorum_node.config import NodeConfig
 from kvorum_node.machine import levels

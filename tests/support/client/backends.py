@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from kvorum import KV, SyncKV
-from kvorum._base.protocol import batching
 from kvorum._transport.embedded.node_thread import ThreadedGroup
+from kvorum._transport.session import batching
 from kvorum.toolkit import unwrap
 from kvorum_node.requests.dispatch import Dispatcher
 

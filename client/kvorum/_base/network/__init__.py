@@ -10,7 +10,6 @@ relaying.py         reaches a member through another node
 channels.py         gRPC channels
 named_channel.py    a channel to a host name
 host_names.py       resolves host names as the system does
-session_stream.py   one stream of calls to one node
 stream_errors.py    keeps the error of a node if a write to its stream fails
 port_claim.py       keeps other processes away from a port that several servers share
 """

@@ -27,7 +27,7 @@ C = TypeVar("C")
 
 Dial = Callable[..., grpc.aio.Channel]
 """Replaces `connect` in the simulator. For sessions, a channel needs only `get_state`, `close`, and
-`stream_stream` with the `SessionRpc` of session_stream.py."""
+`stream_stream` with the `SessionRpc` of _transport/session/stream.py."""
 
 CONNECT_SECONDS: Final = 3.0
 """The timeout of the first attempt to connect. It is short, because a load balancer may have chosen

@@ -1,9 +1,6 @@
 """The formats, and the rules for calls, on which client and node must agree.
 
     status.py          converts exceptions to and from the status of an RPC
-    batching.py        decides when to send a batch of calls
-    outbox.py          the calling side of a session, without I/O
-    framing.py         joins serialized calls or replies to a message
     snapshot_file.py   the format of a snapshot file
     namespaces.py      the names of namespaces and groups, and the partition of a key
     partitions.py      the partition of a call

@@ -28,13 +28,10 @@ from typing import Any, Final
 
 from kvorum import limits
 from kvorum._base.network.cluster_identity import are_replaced
-from kvorum._base.network.session_stream import METHOD
 from kvorum._base.platform.clocks import monotonic
 from kvorum._base.platform.primitives import caller_may_block
 from kvorum._base.protocol.declined import DECLINED, Declined
-from kvorum._base.protocol.framing import ReplyAssembly, element_header
 from kvorum._base.protocol.namespaces import DEFAULT_GROUP
-from kvorum._base.protocol.outbox import timeout_ms
 from kvorum._base.protocol.status import from_status
 from kvorum._transport.cluster import transitions
 from kvorum._transport.cluster.advice import Advice
@@ -46,6 +43,9 @@ from kvorum._transport.cluster.leader_search import LeaderSearch
 from kvorum._transport.cluster.transitions import Action, State
 from kvorum._transport.cluster.window import Window
 from kvorum._transport.pending import Attempt, exceeds, is_write
+from kvorum._transport.session.framing import ReplyAssembly, element_header
+from kvorum._transport.session.outbox import timeout_ms
+from kvorum._transport.session.stream import METHOD
 from kvorum.errors import KvorumError
 from kvorumpb.v1.kv_pb2 import Call, Reply, SessionResponse
 

@@ -24,12 +24,12 @@ import grpc.aio
 from kvorum import limits
 from kvorum._base.network.cluster_view import Route
 from kvorum._base.network.relaying import ACCEPTS_REDIRECTS, addressed_to
-from kvorum._base.network.session_stream import check_group
 from kvorum._base.protocol.namespaces import stream_metadata
 from kvorum._base.protocol.status import from_rpc_error
 from kvorum._transport.assembly import Assembly, detached
 from kvorum._transport.cluster.watch_feed import ClusterFeed, as_failure
 from kvorum._transport.cluster.watch_timeouts import WatchTimeouts
+from kvorum._transport.session.stream import check_group
 from kvorum.errors import (
     FutureRevision,
     KvorumError,

@@ -25,9 +25,9 @@ from operator import attrgetter
 from typing import Any, Final, Generic, TypeVar
 
 from kvorum import limits
-from kvorum._base.protocol.batching import Batching, batch_size
-from kvorum._base.protocol.framing import ReplyAssembly, element_header
 from kvorum._base.protocol.operations import is_renewal
+from kvorum._transport.session.batching import Batching, batch_size
+from kvorum._transport.session.framing import ReplyAssembly, element_header
 from kvorumpb.v1.kv_pb2 import Call, CallPart, Reply, SessionRequest, SessionResponse
 
 MAX_CALLS_IN_FLIGHT: Final = limits.MAX_SESSION_CALLS * 3 // 8

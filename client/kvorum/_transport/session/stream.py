@@ -1,7 +1,7 @@
 """A session: one gRPC stream that carries calls to one node, for a client or for a follower.
 
-_base/protocol/outbox.py creates the messages. A session makes no decisions. It reports the messages
-of the node to its owner. When it ends, the owner handles the calls that are still unanswered.
+outbox.py creates the messages. A session makes no decisions. It reports the messages of the node to
+its owner. When it ends, the owner handles the calls that are still unanswered.
 """
 
 import asyncio
@@ -16,7 +16,7 @@ from kvorum._base.network.cluster_view import Route
 from kvorum._base.network.relaying import addressed_to
 from kvorum._base.network.stream_errors import WRITE_ERRORS
 from kvorum._base.protocol.namespaces import DEFAULT_GROUP, METADATA, stream_metadata
-from kvorum._base.protocol.outbox import C, Outbox
+from kvorum._transport.session.outbox import C, Outbox
 from kvorum.errors import Unavailable
 from kvorumpb.v1.kv_pb2 import Leadership, Reply, SessionRequest, SessionResponse
 
