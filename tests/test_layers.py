@@ -213,6 +213,13 @@ def test_the_client_imports_the_node_only_for_embedded_stores_and_its_commands()
     assert importing == backends | commands
 
 
+def test_only_a_guest_builds_on_the_backend_of_a_cluster() -> None:
+    """What all kinds of stores share, such as the states of a call, is directly in _transport/."""
+    packages = ("cluster", "shared_directory")
+    paths = [path for path in sources(CLIENT / "_transport") if path.parent.name not in packages]
+    assert offenders(paths, "kvorum._transport.cluster") == []
+
+
 PUBLIC = (
     "kvorum",
     "kvorum.atomic",

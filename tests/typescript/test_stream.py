@@ -18,8 +18,8 @@ from kvorum import errors
 from kvorum._base.protocol.status import to_status
 from kvorum._programs.admin.access import AccessAdmin
 from kvorum._programs.local_cluster.processes import free_ports
-from kvorum._transport.cluster import transitions
-from kvorum._transport.cluster.transitions import Event, Route, State
+from kvorum._transport import transitions
+from kvorum._transport.transitions import Event, Route, State
 from kvorumpb.v1.kv_pb2 import SessionResponse
 from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.node.secured import SecuredNode

@@ -18,7 +18,7 @@ from kvorum import (
     ResultForgotten,
     limits,
 )
-from kvorum._transport.cluster.window import Window
+from kvorum._transport.window import Window
 from kvorumpb.v1.kv_pb2 import Call, Origin, Reply
 from tests.support.client.backends import is_idle
 from tests.support.client.fake_server import (

@@ -7,7 +7,7 @@ from itertools import product
 import pytest
 
 from kvorum import errors
-from kvorum._transport.cluster.transitions import (
+from kvorum._transport.transitions import (
     IN_DOUBT,
     RESULTS,
     STREAM_ENDED,
@@ -49,7 +49,7 @@ def test_each_row_decides_a_case(monkeypatch: pytest.MonkeyPatch) -> None:
     assert set(actions) == set(Action)
     for number in range(len(TABLE) - 1):
         others = TABLE[:number] + TABLE[number + 1 :]
-        monkeypatch.setattr("kvorum._transport.cluster.transitions.TABLE", others)
+        monkeypatch.setattr("kvorum._transport.transitions.TABLE", others)
         assert [decide(*case) for case in CASES] != actions, TABLE[number]
 
 

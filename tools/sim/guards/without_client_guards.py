@@ -3,10 +3,10 @@
 from typing import Final
 
 from kvorum._transport import pending
-from kvorum._transport.cluster.transitions import State
 from kvorum._transport.cluster.write_queue import WriteQueue
 from kvorum._transport.pending import PendingCall
 from kvorum._transport.session.outbox import OutgoingCall
+from kvorum._transport.transitions import State
 
 _take_back = WriteQueue.take_back
 

@@ -33,19 +33,19 @@ from kvorum._base.platform.primitives import caller_may_block
 from kvorum._base.protocol.declined import DECLINED, Declined
 from kvorum._base.protocol.namespaces import DEFAULT_GROUP
 from kvorum._base.protocol.status import from_status
-from kvorum._transport.cluster import transitions
+from kvorum._transport import transitions
 from kvorum._transport.cluster.advice import Advice
 from kvorum._transport.cluster.blocking_channels import BlockingStream, Unsupported
 from kvorum._transport.cluster.connections import Connections
 from kvorum._transport.cluster.follower_calls import FollowerCalls
 from kvorum._transport.cluster.known_node import PACE_SECONDS, PATIENCE_SECONDS, Session
 from kvorum._transport.cluster.leader_search import LeaderSearch
-from kvorum._transport.cluster.transitions import Action, State
-from kvorum._transport.cluster.window import Window
 from kvorum._transport.pending import Attempt, exceeds, is_write
 from kvorum._transport.session.framing import ReplyAssembly, element_header
 from kvorum._transport.session.outbox import timeout_ms
 from kvorum._transport.session.stream import METHOD
+from kvorum._transport.transitions import Action, State
+from kvorum._transport.window import Window
 from kvorum.errors import KvorumError
 from kvorumpb.v1.kv_pb2 import Call, Reply, SessionResponse
 

@@ -28,9 +28,9 @@ from kvorum._base.protocol.status import from_status
 from kvorum._transport.cluster.known_node import Session
 from kvorum._transport.cluster.leader_search import LeaderSearch
 from kvorum._transport.cluster.retries import Retries
-from kvorum._transport.cluster.transitions import State, event_of, state_after
-from kvorum._transport.cluster.window import Window
 from kvorum._transport.pending import Deadlines, PendingCall, Registration
+from kvorum._transport.transitions import State, event_of, state_after
+from kvorum._transport.window import Window
 from kvorum.errors import DeadlineExceeded, KvorumError, NoNodeReachable
 from kvorumpb.v1.kv_pb2 import Reply
 

@@ -24,10 +24,10 @@ from kvorum._base.platform.primitives import caller_may_block
 from kvorum._base.protocol.declined import DECLINED, Declined
 from kvorum._base.protocol.status import from_status
 from kvorum._transport.backend import Backend, RootBackend, Wait
-from kvorum._transport.cluster.transitions import Event
 from kvorum._transport.embedded.feed import EmbeddedFeed
 from kvorum._transport.embedded.handover import Handover
 from kvorum._transport.pending import Deadlines, PendingCall, check_loop, exceeds
+from kvorum._transport.transitions import Event
 from kvorum.errors import (
     Closed,
     KvorumError,

@@ -1,6 +1,6 @@
 // Decides what an error, or the end of a stream, means for a call. This module is pure.
 //
-// The table has the rows of client/kvorum/_transport/cluster/transitions.py for calls to the
+// The table has the rows of client/kvorum/_transport/transitions.py for calls to the
 // leader, and a test compares the two. connection.ts carries out the actions.
 //
 // Reads, and writes that were certainly not applied, can always be sent again. A lost write can be

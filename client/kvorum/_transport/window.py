@@ -8,8 +8,8 @@ and refuses these numbers from then on. This is the *fence* against a write that
 that is still on its way.
 
 The window belongs to the event loop. While no write is unsettled, one other thread may take the
-next number (blocking_sessions.py). The event loop never waits for that thread, which a signal
-handler can interrupt anywhere.
+next number (cluster/blocking_sessions.py). The event loop never waits for that thread, which a
+signal handler can interrupt anywhere.
 """
 
 from bisect import bisect, insort

@@ -1,7 +1,7 @@
 """Decides what an error, or the end of a stream, means for a call. This module is pure.
 
 A result always ends the call. For every other event, `decide` returns the action from `TABLE`, and
-`state_after` the next state. backend.py carries out the actions.
+`state_after` the next state. cluster/backend.py carries out the actions.
 
 Reads, and writes that were certainly not applied, can always be sent again. A lost write can be
 sent again because it keeps its number (window.py), by which the cluster applies it only once.
@@ -50,7 +50,7 @@ class Action(Enum):
     FIND_LEADER = auto()  # Follow the hint of the node, and resend.
     ASK_LEADER = auto()  # Resend, and accept no other node than the leader.
     RECONNECT = auto()  # Resend on a new stream, which may have a newer token.
-    RETRY = auto()  # Send the call to the leader after a pause, within the budget (retries.py).
+    RETRY = auto()  # Send the call to the leader after a pause, within the budget for retries.
     AVOID_FOLLOWER = auto()  # End the stream to the follower, and retry.
     RENUMBER = auto()  # Retry with a new client ID.
     USE_HEADROOM = auto()  # Retry with `use_headroom`.
