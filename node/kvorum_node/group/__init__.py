@@ -7,7 +7,7 @@ submissions.py           the writes that wait for an answer
 read_queue.py            the reads that wait for an answer
 timing.py, log_clock.py  ticks and timeouts; the clock for the time stamps of log entries
 members.py               the current members; member_changes.py adds and removes them
-handover.py              transfers the leadership to a voter that has applied its log
+succession.py            transfers the leadership to a voter that has applied its log
 log_limits.py            log compaction: how much of each log to delete
 feature_level.py         raises the feature level when all members support it
 access_rules.py          commits changes of the users and roles

@@ -106,7 +106,7 @@ class Mover:
                     successors := successors_of(group, role, self._reports)
                 ):
                     is_done = False
-                    if not group.handover.is_active:
+                    if not group.succession.is_active:
                         counts = Counter(map(node_of, given.values()))
                         successors.sort(
                             key=lambda one: (
@@ -116,7 +116,7 @@ class Mover:
                             ),
                         )
                         given[group.id] = successors[0]
-                        group.handover.begin(successors, insists=now() >= insist_at)
+                        group.succession.begin(successors, insists=now() >= insist_at)
             if is_done:
                 return
             await self._events.wait(_RETRY_SECONDS / 5)
@@ -127,7 +127,7 @@ class Mover:
         listed = [*map(NodeId, sorted((*entry.joining, *entry.active, *entry.leaving)))]
         if self._reports.is_stopping(self._node) or raft.node not in listed:
             return False
-        if not role.established or group.handover.is_active or raft.members_are_changing:
+        if not role.established or group.succession.is_active or raft.members_are_changing:
             return True
         configuration = raft.configuration
         new = [member for member in listed if member > configuration.last_id]
@@ -160,7 +160,7 @@ class Mover:
         ):
             return False
         elif group.catch_ups.has_running_transfer(now) or any(
-            other.handover.is_active for other in self._groups.values()
+            other.succession.is_active for other in self._groups.values()
         ):
             return True
         else:
@@ -169,7 +169,7 @@ class Mover:
         if ready and now >= due_at:
             times.leave_at = now + _LEAVING_PAUSE_SECONDS
             times.balance_at = now + _BALANCING_PAUSE_SECONDS
-            group.handover.begin(ready)
+            group.succession.begin(ready)
         return True
 
 
@@ -205,7 +205,7 @@ def _change(group: Group, changes: list[Change]) -> bool:
 
 
 def has_caught_up(group: Group, member: NodeId) -> bool:
-    """Whether the member lacks few entries, so that a handover is worth an attempt."""
+    """Whether the member lacks few entries, so that a transfer is worth an attempt."""
     role = group.raft.role
     if not isinstance(role, Leader):
         return False

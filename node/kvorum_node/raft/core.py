@@ -313,7 +313,7 @@ class Raft:
 
         The leader replicates its whole log to the target and then asks it to start an election. It
         refuses proposals during the transfer, and cancels the transfer after an election timeout.
-        The host should therefore first check that the target is not behind (group/handover.py).
+        The host should therefore first check that the target is not behind (group/succession.py).
 
         Raises:
             NotLeading

@@ -332,7 +332,7 @@ async def test_the_preferred_leader_gets_a_group_back_only_after_its_transfer(
         with patch.object(leader.node.mover, "_pass_on", wraps=leader.node.mover._pass_on) as looks:
             await eventually(lambda: looks.call_count >= 5 or not group.leads)
         assert group.leads
-        assert not group.handover.is_active
+        assert not group.succession.is_active
         if end == "stall":
             monkeypatch.setattr("kvorum_node.group.catch_up.PATIENCE_SECONDS", 0.0)
         else:

@@ -315,6 +315,6 @@ async def test_the_first_report_of_a_leader_continues_the_last_one(is_one_absent
         await eventually(lambda: awaited(leader) == expected)
         seen: list[list[int] | None] = []
         reports.changes.add(lambda: seen.append(awaited(successor)))
-        leader.node.replica.group.handover.begin([successor.id])
+        leader.node.replica.group.succession.begin([successor.id])
         await eventually(lambda: awaited(successor) is not None)
         assert next(one for one in seen if one is not None) == expected

@@ -22,7 +22,7 @@ from kvorum_node.raft.leader import Leader
 from kvorum_node.raft.types import NodeId
 
 
-class Handover:
+class Succession:
     def __init__(
         self,
         raft: Raft,

@@ -37,7 +37,7 @@ async def test_the_leader_serves_while_a_requested_transfer_waits_for_its_target
         replica = leader.node.replica
         async with behind(target.node.replica.group, replica.group):
             patient = asyncio.create_task(replica.transfer_leadership(target.id, patience=60))
-            attempt = asyncio.create_task(replica.group.handover.attempt([target.id]))
+            attempt = asyncio.create_task(replica.group.succession.attempt([target.id]))
             while not attempt.done():
                 await leader.put(b"k")
             assert (await attempt, patient.done()) == (None, False)
