@@ -4,7 +4,7 @@ cluster_client.py   the calls that find the leader, join a cluster and verify it
 cluster_view.py     the nodes of a cluster, and the choice among them
 endpoint.py         what is known about one node
 cluster_identity.py makes sure that a store uses only one cluster
-search.py           asks all nodes for their status, also through relays
+surveyor.py         asks all nodes for their status, also through relays
 survey.py           the status of several nodes
 relaying.py         reaches a member through another node
 channels.py         gRPC channels

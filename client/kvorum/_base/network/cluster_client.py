@@ -19,8 +19,8 @@ from kvorum._base.network.channels import Channels
 from kvorum._base.network.cluster_identity import are_related
 from kvorum._base.network.cluster_view import ClusterView, Route
 from kvorum._base.network.relaying import addressed_to
-from kvorum._base.network.search import Ask, survey_nodes
 from kvorum._base.network.survey import Status, Survey
+from kvorum._base.network.surveyor import Ask, survey_nodes
 from kvorum._base.protocol.backoff import asked_delay
 from kvorum._base.protocol.status import from_rpc_error, is_from_node
 from kvorum._base.security.connection import Security

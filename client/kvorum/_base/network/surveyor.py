@@ -27,7 +27,7 @@ async def survey_nodes(
     addresses: Sequence[str], ask: Ask, cluster: ClusterView, security: Security, channels: Channels
 ) -> Survey:
     """Ask the nodes at the addresses, and the members that they name, for their status."""
-    survey = await _Search(ask, security, cluster.routes).run(addresses)
+    survey = await _Surveyor(ask, security, cluster.routes).run(addresses)
     members = {member.address for status in survey.answers.values() for member in status.members}
     if survey.leader is None or len(survey.answers) < len(members):
         for address in members:  # The connection to a missing member may lead to another node.
@@ -51,7 +51,7 @@ class _Member(NamedTuple):
     address: str
 
 
-class _Search:
+class _Surveyor:
     """One survey. It stores the way to each member that answers in `routes`."""
 
     def __init__(self, ask: Ask, security: Security, routes: dict[str, Route]) -> None:
