@@ -7,7 +7,7 @@ Rule: a change is only sent again if the answer says that it was not applied.
 """
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from itertools import compress
 from typing import Final, Self, TypeVar
@@ -136,7 +136,14 @@ class ClusterClient:
     async def find_leader(
         self, *, timeout: float = MEMBERSHIP_TIMEOUT_SECONDS, namespace: str = ""
     ) -> str:
-        """Return the address of the leader. Waits until a leader election is complete.
+        """Return the address of the leader. Waits and raises like `find_leader_status`."""
+        address, _ = await self.find_leader_status(timeout=timeout, namespace=namespace)
+        return address
+
+    async def find_leader_status(
+        self, *, timeout: float = MEMBERSHIP_TIMEOUT_SECONDS, namespace: str = ""
+    ) -> tuple[str, Status]:
+        """Return the address of the leader and its answer. Waits until an election is complete.
 
         Raises:
             NoNodeReachable: no node answered in time.
@@ -149,13 +156,12 @@ class ClusterClient:
         deadline = loop.time() + timeout
         answered: Survey | None = None  # The last survey can have too little time for answers.
         while True:
-            remaining = max(PAUSE_SECONDS, deadline - loop.time())
             survey = await self.survey(
-                timeout=min(STATUS_TIMEOUT_SECONDS, remaining), namespace=namespace
+                timeout=min(STATUS_TIMEOUT_SECONDS, attempt_seconds(deadline)), namespace=namespace
             )
             survey.refuse_several_clusters()
             if survey.leader is not None:
-                return survey.leader
+                return survey.leader, survey.answers[survey.leader]
             if survey.refusal is not None:
                 raise survey.refusal
             if survey.answers:
@@ -246,29 +252,53 @@ class ClusterClient:
         namespace: str = "",
     ) -> ResponseT:
         """Call a method of the leader. A `write` is not retried after a lost answer."""
+
+        def attempt(leader: str, deadline: float) -> Awaitable[ResponseT]:
+            return self._call(
+                leader,
+                method,
+                request,
+                response_type,
+                write=write,
+                service=service,
+                timeout=attempt_seconds(deadline),
+            )
+
+        # The timeout of some calls is minutes, but a leader election is much shorter.
+        return await self._retry_at_leader(
+            attempt, timeout=timeout, search_timeout=MEMBERSHIP_TIMEOUT_SECONDS, namespace=namespace
+        )
+
+    async def _retry_at_leader[T](
+        self,
+        attempt: Callable[[str, float], Awaitable[T | None]],
+        *,
+        timeout: float,
+        search_timeout: float,
+        namespace: str,
+    ) -> T:
+        """Find the leader and make an attempt, until one of them has a result.
+
+        Args:
+            attempt: gets the address of the leader and the deadline. It is repeated if it returns
+                None, and until the deadline if it raises `Unavailable`.
+            search_timeout: the longest time for each search of the leader.
+        """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
         while True:
-            # The timeout of some calls is minutes, but a leader election is much shorter.
-            remaining = deadline - loop.time()
+            pause = PAUSE_SECONDS
             leader = await self.find_leader(
-                timeout=min(remaining, MEMBERSHIP_TIMEOUT_SECONDS), namespace=namespace
+                timeout=min(deadline - loop.time(), search_timeout), namespace=namespace
             )
             try:
-                return await self._call(
-                    leader,
-                    method,
-                    request,
-                    response_type,
-                    write=write,
-                    service=service,
-                    timeout=max(PAUSE_SECONDS, deadline - loop.time()),
-                )
+                if (result := await attempt(leader, deadline)) is not None:
+                    return result
             except Unavailable as error:
                 # The node has not executed the call, because it is not the leader or is overloaded.
                 if loop.time() >= deadline:
                     raise
-                pause = max(PAUSE_SECONDS, asked_delay(error.retry_delay_seconds))
+                pause = max(pause, asked_delay(error.retry_delay_seconds))
             await asyncio.sleep(pause)
 
     async def _status(self, route: Route, *, timeout: float, namespace: str = "") -> Status:
@@ -312,6 +342,11 @@ class ClusterClient:
         if self._closed:
             raise Closed("the ClusterAdmin was closed")
         return (self._uploads if for_uploads else self._channels).to(address)
+
+
+def attempt_seconds(deadline: float) -> float:
+    """Return the timeout of an attempt. The last one may end a little after the deadline."""
+    return max(PAUSE_SECONDS, deadline - asyncio.get_running_loop().time())
 
 
 def translate(

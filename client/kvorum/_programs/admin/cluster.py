@@ -22,12 +22,12 @@ from kvorum._base.network.cluster_client import (
     ClusterClient,
     RequestT,
     ResponseT,
+    attempt_seconds,
     translate,
 )
 from kvorum._base.network.relaying import addressed_to
 from kvorum._base.network.stream_errors import WRITE_ERRORS, original_error
 from kvorum._base.network.survey import Status, Survey
-from kvorum._base.protocol.backoff import asked_delay
 from kvorum._calls.arguments import check_revision
 from kvorum._calls.namespace_info import Overview, decode_overview
 from kvorum._programs.admin.verification import Verification
@@ -122,13 +122,8 @@ class ClusterAdmin(ClusterClient):
             NoNodeReachable, NoLeader, DeadlineExceeded: there is no leader with a majority.
             PermissionDenied: the caller is not an administrator.
         """
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + timeout
-        while True:
-            pause = PAUSE_SECONDS
-            leader = await self.find_leader(
-                timeout=max(0.0, deadline - loop.time()), namespace=namespace
-            )
+
+        async def read_index(leader: str, deadline: float) -> int | None:
             try:
                 before = await self.status(leader, namespace=namespace)
                 await self._call(
@@ -137,20 +132,19 @@ class ClusterAdmin(ClusterClient):
                     kv_pb2.GetRequest(key=_SOME_KEY, namespace=namespace),
                     kv_pb2.GetResponse,
                     service="KV",
-                    timeout=max(PAUSE_SECONDS, deadline - loop.time()),
+                    timeout=attempt_seconds(deadline),
                 )
                 after = await self.status(leader, namespace=namespace)
             except PermissionDenied as error:  # its message names _SOME_KEY
                 raise PermissionDenied("only administrators may save snapshots") from error
-            except Unavailable as error:
-                if loop.time() >= deadline:
-                    raise
-                pause = max(pause, asked_delay(error.retry_delay_seconds))
-            else:
-                # With another term, another leader may have answered the read.
-                if before.role == after.role == cluster_pb2.LEADER and before.term == after.term:
-                    return after.applied_index
-            await asyncio.sleep(pause)
+            # With another term, another leader may have answered the read.
+            if before.role == after.role == cluster_pb2.LEADER and before.term == after.term:
+                return after.applied_index
+            return None
+
+        return await self._retry_at_leader(
+            read_index, timeout=timeout, search_timeout=timeout, namespace=namespace
+        )
 
     async def snapshot(
         self, address: str, *, max_format: int = 1, namespace: str = ""
@@ -430,7 +424,7 @@ class ClusterAdmin(ClusterClient):
                 "RemoveMember",
                 cluster_pb2.RemoveMemberRequest(name=name, force=force),
                 cluster_pb2.RemoveMemberResponse,
-                timeout=max(PAUSE_SECONDS, deadline - loop.time()),
+                timeout=attempt_seconds(deadline),
             )
         except OutcomeUnknown, DeadlineExceeded:
             # A leader that has removed itself may stop before it has sent its answer.
