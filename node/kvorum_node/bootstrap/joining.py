@@ -13,14 +13,12 @@ this at its start. It waits for all members (peers/first_contacts.py), and is re
 peer that knows its old directory (`Node.admit`).
 """
 
-import asyncio
 import logging
 from collections.abc import Callable
 from typing import Final
 
-from kvorum._base.network.cluster_client import PAUSE_SECONDS
 from kvorum._base.network.survey import Status
-from kvorum.errors import KvorumError, NoLeader
+from kvorum.errors import KvorumError
 from kvorum_node.bootstrap import auto_join
 from kvorum_node.bootstrap.founding import Founding
 from kvorum_node.config import NodeConfig
@@ -89,29 +87,12 @@ async def _ask(config: NodeConfig) -> str:
     """Return the ID of the cluster that this node was added to."""
     logger.info("%s asks %s for its cluster", config.name, ", ".join(config.join))
     async with PeerClient(config.join, security=config.peer_security) as peers:
-        view = await _led_view(peers)
+        # Other nodes may not know this member yet, or how much of the log it has stored.
+        _, view = await peers.find_leader_status(timeout=JOIN_SECONDS)
     if why := auto_join.why_incompatible(view):
         raise CannotJoin(why)
     _refuse_unless_new_member(config, view)
     return view.cluster_id
-
-
-async def _led_view(peers: PeerClient) -> Status:
-    """Return the answer of the leader.
-
-    Other nodes may not know this member yet, or how much of the log it has stored.
-    """
-    loop = asyncio.get_running_loop()
-    deadline = loop.time() + JOIN_SECONDS
-    while True:
-        await peers.find_leader(timeout=max(PAUSE_SECONDS, deadline - loop.time()))
-        survey = await peers.survey()
-        survey.refuse_several_clusters()
-        if survey.led_view is not None:
-            return survey.led_view
-        if loop.time() >= deadline:
-            raise NoLeader(f"no leader answers reliably: asked {', '.join(peers.addresses)}")
-        await asyncio.sleep(PAUSE_SECONDS)
 
 
 def _refuse_unless_new_member(config: NodeConfig, view: Status) -> None:

@@ -2,15 +2,17 @@
 
 import asyncio
 from pathlib import Path
-from typing import Any, Self
+from typing import Any
 
 import pytest
 
-from kvorum._programs.admin.cluster import Survey
+from kvorum._base.network import cluster_client
+from kvorum._base.network.survey import Survey
 from kvorum.errors import InvalidTarget, KvorumError, NoLeader, NoNodeReachable
 from kvorum_node.bootstrap import joining
 from kvorum_node.bootstrap.joining import CannotJoin, first_identity
 from kvorum_node.config import NodeConfig
+from kvorum_node.peers.client import PeerClient
 from kvorum_node.storage.data_directory import Identity
 from kvorumpb.v1 import cluster_pb2
 
@@ -19,27 +21,12 @@ FIRST = cluster_pb2.Member(name="n1", address="h1:7100", kind=VOTER, match_index
 NEW = cluster_pb2.Member(name="n4", address="h4:7100", kind=LEARNER, joining=True)
 
 
-class FakeAdmin:
+class FakeAdmin(PeerClient):
     """Returns prepared answers of the members."""
 
     outcomes: dict[str, cluster_pb2.GetStatusResponse | KvorumError]
-    leader: KvorumError | None
 
-    def __init__(self, addresses: tuple[str, ...], *, security: object) -> None:
-        self.addresses = addresses
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        pass
-
-    async def find_leader(self, *, timeout: float) -> str:
-        if self.leader is not None:
-            raise self.leader
-        return "h1:7100"
-
-    async def survey(self) -> Survey:
+    async def survey(self, **_: object) -> Survey:
         return Survey(self.outcomes)
 
 
@@ -55,7 +42,6 @@ def status(
 @pytest.fixture(autouse=True)
 def fake(monkeypatch: pytest.MonkeyPatch) -> type[FakeAdmin]:
     monkeypatch.setattr(joining, "PeerClient", FakeAdmin)
-    FakeAdmin.leader = None
     FakeAdmin.outcomes = {"h1:7100": status("n1", "c", FIRST, NEW)}
     return FakeAdmin
 
@@ -81,7 +67,7 @@ async def test_it_may_listen_at_another_address_than_it_advertises() -> None:
 
 
 async def test_a_first_member_asks_no_other_node(fake: type[FakeAdmin]) -> None:
-    fake.leader = NoLeader("nobody leads yet")
+    fake.outcomes = {}
     told = config(join=(), cluster={"n4": "h4:7100", "n5": "h5:7100"})
     assert await first_identity(told) == Identity(told.cluster_id, told.node_id)
 
@@ -132,28 +118,23 @@ async def test_addresses_of_different_clusters_are_named(fake: type[FakeAdmin]) 
         await first_identity(config())
 
 
-@pytest.mark.parametrize("error", [NoLeader("none"), NoNodeReachable("none", nodes=["h1:7100"])])
-async def test_answers_without_a_leader_are_ignored(
-    fake: type[FakeAdmin], error: KvorumError
-) -> None:
-    fake.leader = error
-    with pytest.raises(type(error)):
-        await first_identity(config())
-
-
 @pytest.mark.parametrize(
-    "outcome", [NoNodeReachable("gone", nodes=["h1:7100"]), status("n1", "c", NEW, leads=False)]
+    ("outcome", "error"),
+    [
+        (NoNodeReachable("gone", nodes=["h1:7100"]), NoNodeReachable),
+        (status("n1", "c", NEW, leads=False), NoLeader),
+    ],
 )
 async def test_only_the_answer_of_the_leader_counts(
     fake: type[FakeAdmin],
     outcome: cluster_pb2.GetStatusResponse | KvorumError,
+    error: type[KvorumError],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """It has been found, and falls silent or leads no more. A follower may not know that this
-    node, a voter by now, has run before."""
+    """A follower may not know that this node, a voter by now, has run before."""
     monkeypatch.setattr(joining, "JOIN_SECONDS", 0.0)
     fake.outcomes = {"h1:7100": outcome}
-    with pytest.raises(NoLeader, match="no leader answers reliably: asked h1:7100, h2:7100"):
+    with pytest.raises(error, match="asked h1:7100"):
         await first_identity(config())
 
 
@@ -162,7 +143,7 @@ async def test_the_next_leader_is_asked(
 ) -> None:
     voter = cluster_pb2.Member(name="n4", address="h4:7100", kind=VOTER)
     fake.outcomes = {"h2:7100": status("n2", "c", NEW, leads=False)}
-    monkeypatch.setattr(joining, "PAUSE_SECONDS", 0.01)
+    monkeypatch.setattr(cluster_client, "PAUSE_SECONDS", 0.01)
     asked = asyncio.create_task(first_identity(config()))
     await asyncio.sleep(0)
     fake.outcomes = {"h2:7100": status("n2", "c", voter)}
