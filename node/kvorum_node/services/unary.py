@@ -24,6 +24,7 @@ from kvorum._base.protocol.namespaces import MAP_REQUESTS
 from kvorum._base.protocol.operations import is_renewal
 from kvorum._base.protocol.partitions import partition_of_call
 from kvorum._base.protocol.status import from_status, to_status
+from kvorum._transport.session.outbox import timeout_ms
 from kvorum.errors import InvalidArgument, KvorumError, OutcomeUnknown, Overloaded, ShuttingDown
 from kvorum_node.budget import RETRY_DELAY_MS, SMALL_BYTES, Reservation
 from kvorum_node.node import Node
@@ -285,6 +286,4 @@ class UnaryCalls:
 def _remaining_ms(context: Context) -> int:
     """Return the time until the deadline of the call, but at most MAX_CALL_TIMEOUT_MS."""
     remaining = cast("float | None", context.time_remaining())  # None without a deadline
-    if remaining is None:
-        return limits.MAX_CALL_TIMEOUT_MS
-    return max(1, min(int(remaining * 1000), limits.MAX_CALL_TIMEOUT_MS))
+    return limits.MAX_CALL_TIMEOUT_MS if remaining is None else timeout_ms(remaining)

@@ -47,6 +47,7 @@ if TYPE_CHECKING:
 
 
 RETRY_SECONDS: Final = 0.005
+"""The pause before a call is repeated that the node has refused because it is overloaded."""
 
 DIRECT_SECONDS: Final = 0.003
 """After direct reads of tasks and greenlets have taken this time in total, their reads wait for a
@@ -245,15 +246,11 @@ class GroupBackend(Backend):
             pending.succeed(reply)
             return
         refusal = from_status(reply.error, write=pending.is_write)
-        if isinstance(refusal, Overloaded):
-            self._retry_later(pending, refusal.retry_delay_seconds or 0)
-        else:
+        if not isinstance(refusal, Overloaded):
             pending.fail(refusal)
-
-    def _retry_later(self, pending: PendingCall, asked_seconds: float) -> None:
-        """Retry the call after a short delay, because the node is overloaded."""
+            return
         pending.note(Event.OVERLOADED)
-        if self._loop.time() + asked_seconds < pending.deadline:  # Otherwise, it was dropped.
+        if pending.may_retry(refusal, self._loop.time()):
             self._loop.call_later(RETRY_SECONDS, self._resume, pending)
 
     def _resume(self, pending: PendingCall) -> None:
