@@ -4,6 +4,8 @@ A node uses them to join a cluster and to verify its members.
 `kvorum._programs.admin.cluster.ClusterAdmin` adds the calls that only administrators make.
 
 Rule: a change is only sent again if the answer says that it was not applied.
+
+A store has its own search for the leader. docs/architecture/client.md gives the reasons.
 """
 
 import asyncio
