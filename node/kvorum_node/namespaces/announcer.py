@@ -113,8 +113,6 @@ class Announcer:
             members=addresses.values(),
             cluster_id=self._storage.identity.cluster_id,
             directories=self.directories(),
-            can_relay=True,  # Clients of the previous release require these two.
-            can_forward=True,
         )
         if leader is not None and leader in addresses:
             leadership.leader, leadership.address = node_name(leader), addresses[leader]

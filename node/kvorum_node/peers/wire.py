@@ -45,7 +45,6 @@ def encode(
             heartbeat.read_round = message.read_round
             heartbeat.committed = message.committed
             heartbeat.echo = message.echo
-            heartbeat.answers_reads = True  # Followers of the previous release require it.
             heartbeat.is_quiet = message.is_quiet
         case raft.HeartbeatReply():
             _encode_heartbeat_reply(message, wire.heartbeat_reply)
@@ -199,7 +198,6 @@ def encode_header(header: Header, hello: pb.PeerHello) -> pb.SnapshotMessage:
             recipient=header.recipient,
             transfer=header.transfer,
             continues=header.continues,
-            polls=bool(header.transfer),  # Followers of the previous release require it.
         )
     )
 

@@ -21,15 +21,8 @@ def validate_fields_are_set(request: TxnRequest, metadata: Mapping[str, str | by
     """Raises InvalidArgument, unless the caller allows unset fields."""
     if metadata.get(ALLOW_UNSET) == "true":
         return
-    # The TypeScript package of 0.12.0 sends unary calls while it has no session. Only gRPC's own
-    # metadata and the numbers of its writes distinguish them. Other programs can look the same, so
-    # deletions are checked in any case. The package's own ones have both bounds.
-    agent = str(metadata.get("user-agent"))
-    may_be_old_package = request.HasField("origin") and "grpc-node-js/" in agent
     for branch in ("operations", "otherwise"):
         for position, operation in enumerate(getattr(request.transaction, branch)):
-            if may_be_old_package and not operation.HasField("delete_range"):
-                continue
             if problem := _find_unset(operation):
                 raise InvalidArgument(
                     f"{branch}[{position}] of the transaction {problem}: set the field, or send"

@@ -431,7 +431,7 @@ class WatchHub:
 
     def _start(self, watch: Watch) -> None:
         """Start a watch after this node has reached its first revision."""
-        begun = WatchBegun(revision=watch.scanned, answers_progress=True)
+        begun = WatchBegun(revision=watch.scanned)
         watch.owner.notify(WatchUpdate(watch_id=watch.id, begun=begun))
         if watch.scanned == self._revision:
             self._make_live(watch)

@@ -31,6 +31,7 @@ from kvorum_node.bootstrap.auto_join import (
 )
 from kvorum_node.bootstrap.joining import CannotJoin, identify
 from kvorum_node.config import NodeConfig
+from kvorum_node.peers.versions import OLDEST_PEER
 from kvorum_node.raft.types import NodeId
 from kvorum_node.storage.data_directory import Identity, Storage, stored_identity
 from kvorum_node.storage.directory_lock import is_open
@@ -56,7 +57,7 @@ def says(
 ) -> Status:
     role = cluster_pb2.LEADER if leads else cluster_pb2.FOLLOWER
     settings: dict[str, Any] = {"name": name, "cluster_id": cluster, "role": role, "term": 1}
-    return Status(**settings | changes, members=[N1, N2, *members])
+    return Status(**settings | {"version": OLDEST_PEER} | changes, members=[N1, N2, *members])
 
 
 def seen(*said: Status | KvorumError) -> Survey:

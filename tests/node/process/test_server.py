@@ -27,6 +27,7 @@ from kvorum._programs.local_cluster.processes import free_ports
 from kvorum.errors import DataDirectoryInUse, DataDirectoryMismatch, StorageError
 from kvorum_node.bootstrap.recover import force_new_cluster
 from kvorum_node.group.feature_level import Report
+from kvorum_node.peers.versions import OLDEST_PEER
 from kvorum_node.process import logs, server
 from kvorum_node.process.ports import AddressInUse, address_in_use
 from kvorum_node.process.server import serve
@@ -246,6 +247,16 @@ async def test_a_peer_of_another_cluster_is_refused(
     assert after.term == status.term  # its messages were ignored
 
 
+@pytest.mark.parametrize(("version", "named"), [("", "an earlier version"), ("0.9.0", "0.9.0")])
+async def test_a_peer_before_the_previous_release_is_refused(
+    client: WireClient, version: str, named: str
+) -> None:
+    status = await client.cluster(cluster_pb2.GetStatusRequest())
+    hello = {"cluster_id": status.cluster_id, "sender": 1, "recipient": 1, "directory_id": "d"}
+    error = await introduce(client, hello | {"version": version})
+    assert f"{named}, and a rolling upgrade needs {OLDEST_PEER}" in (error.details() or "")
+
+
 async def test_a_removed_peer_gets_an_error(tmp_path: Path) -> None:
     one, three = (f"127.0.0.1:{port}" for port in free_ports(2))
     config = config_at(tmp_path / "n1", int(one[10:]), cluster={"n1": one, "n3": three})
@@ -264,7 +275,7 @@ async def introduce(client: WireClient, hello: dict[str, Any] | None) -> grpc.ai
     )
     message = raft_pb2.PeerMessage(messages=[heartbeat])
     if hello is not None:
-        message.hello.CopyFrom(raft_pb2.PeerHello(**hello))
+        message.hello.CopyFrom(raft_pb2.PeerHello(**{"version": OLDEST_PEER} | hello))
     stream = client.channel.stream_unary(
         "/kvorumpb.v1.Raft/Stream",
         request_serializer=raft_pb2.PeerMessage.SerializeToString,

@@ -55,7 +55,7 @@ async def test_an_unset_field_is_refused_unless_the_caller_means_it(tmp_path: Pa
                 await send(channel, ALLOWING, operations=[operation])
 
 
-async def test_node_js_can_read_a_rate_limit_but_not_delete_an_open_range(tmp_path: Path) -> None:
+async def test_a_numbered_call_from_node_js_is_checked_too(tmp_path: Path) -> None:
     agent = [("grpc.primary_user_agent", "grpc-node-js/1.14.0")]
     config = config_at(tmp_path, *free_ports(1))
     async with (
@@ -64,8 +64,6 @@ async def test_node_js_can_read_a_rate_limit_but_not_delete_an_open_range(tmp_pa
     ):
         registration = RegisterClientRequest(client_id=7).SerializeToString()
         await channel.unary_unary("/kvorumpb.v1.KV/RegisterClient")(registration)
-        await send(channel, origin={"client_id": 7, "sequence": 1}, operations=UNSET[:1])
-        assert "cost" in str((await failure(send(channel, operations=UNSET[:1]))).details())
-        for deletion in UNSET[3:]:
-            numbered = send(channel, origin={"client_id": 7, "sequence": 2}, operations=[deletion])
-            assert "has no range." in str((await failure(numbered)).details())
+        for operation in UNSET:
+            numbered = send(channel, origin={"client_id": 7, "sequence": 1}, operations=[operation])
+            assert "set the field" in str((await failure(numbered)).details())

@@ -34,8 +34,7 @@ _MAX_GROUP_BYTES: Final = 128
 """A place contains the escaped name, which can be three times as long."""
 _MAX_ERROR_CHARACTERS: Final = 500
 _NEVER_MS: Final = limits.MAX_TTL_MS
-"""The interval of a cron job for versions that know no cron. Their workers keep such a job, but do
-not run it again at a wrong time. Their `schedule` can replace it."""
+"""The interval in the record of a cron job, because other clients recognize a schedule by it."""
 _MILLISECOND: Final = timedelta(milliseconds=1)
 _CLOCK_STEP: Final = timedelta(milliseconds=16)
 _last_time = datetime.fromtimestamp(0, UTC)
@@ -354,8 +353,8 @@ class Located:
     entry: Entry[bytes]
     place: JobPlace | None
     """None if the job is dead, or at a running place."""
-    has_current_worker: bool
-    """Whether it is running in a worker whose version knows replacements."""
+    is_held: bool
+    """Whether it is running in a worker that still has its hold."""
     replacement: Entry[bytes] | None
     at: datetime
 

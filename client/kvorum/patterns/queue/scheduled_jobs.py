@@ -6,8 +6,8 @@ Rules of this file:
 - The record of a running job is not changed, because its worker writes the record back at the end
   of the attempt. The change waits in a *replacement*: a job record under another key. A replacement
   without a schedule ends the job.
-- The worker applies the replacement after the attempt. If it dies first, or its version knows no
-  replacements, the next worker that reads the places or takes the job does so.
+- The worker applies the replacement after the attempt. If it dies first, the next worker that reads
+  the places or takes the job does so.
 """
 
 from contextlib import suppress
@@ -95,7 +95,7 @@ class ScheduledJobs:
         entry = await self._kv.get(
             self._keys.jobs + job, type="bytes", timeout=self._deadline.left()
         )
-        if entry is None:  # A version without replacements has deleted the job.
+        if entry is None:  # The replacement has outlived its job.
             await self._kv.delete(key, timeout=self._deadline.left())
             return
         try:
@@ -126,7 +126,7 @@ class ScheduledJobs:
         found.check(changing, self._keys)
         changing.use_headroom()  # This adds no job, and workers take none before a replacement.
         replacement = self._keys.replacements + job.place.job
-        if schedule is None and not found.has_current_worker:
+        if schedule is None and not found.is_held:
             delete_job(changing, self._keys, found.entry)
             changing.delete(replacement)
         elif schedule is None or found.place is None:

@@ -20,8 +20,10 @@ request has a weaker `consistency`. Keys are ordered by their bytes.
 
 Nodes: send a unary call to any node. A node that is not the leader answers reads itself, and
 forwards writes. It also forwards reads if it lags.
-Calls on a Session stream are not forwarded, unless the client asks for it (Leadership.can_forward):
-the reply is then the error NOT_LEADER with the address of the leader.
+Calls on a Session stream are not forwarded: the reply is the error NOT_LEADER with the address of
+the leader. Only on a session with the metadata `kvorum-forward: true`, a follower forwards puts,
+deletes, registrations, and transactions of up to eight operations that write keys or rate limits
+and return no records. The request must be small, and must not name a namespace.
 
 Namespaces: a node forwards unary calls of every namespace, and waits up to 5 s for its leader.
 In a partitioned namespace, it selects the partition by the keys. A List over all partitions and
@@ -1185,11 +1187,9 @@ class Leadership(_message.Message):
     ADDRESS_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
-    CAN_RELAY_FIELD_NUMBER: _builtins.int
     READ_FROM_FIELD_NUMBER: _builtins.int
     GROUP_FIELD_NUMBER: _builtins.int
     DIRECTORIES_FIELD_NUMBER: _builtins.int
-    CAN_FORWARD_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """Increases with every election. Of two different answers, the one with the higher term is
     newer.
@@ -1202,22 +1202,14 @@ class Leadership(_message.Message):
     """The cluster of the answering node. A client that has been connected to another one must not
     use this node. `ID.SUFFIX` is a cluster that was restored from the cluster `ID`.
     """
-    can_relay: _builtins.bool
-    """Always true: the answering node understands the metadata `kvorum-member`."""
     read_from: _builtins.str
     """host:port of a follower, if the answering leader is busy with the calls of many sessions. The
-    client may send its reads there for the next two seconds, and its writes if that follower
-    `can_forward`. If the follower fails, the client should repeat the call on the leader. A
+    client may send its reads there for the next two seconds, and its writes with the metadata
+    `kvorum-forward`. If the follower fails, the client should repeat the call on the leader. A
     follower that forwards the calls of this session sends its own address, to renew the advice.
     """
     group: _builtins.int
     """The group of the stream, whose term and leader these are."""
-    can_forward: _builtins.bool
-    """True if the answering node knows Call.source and the metadata `kvorum-forward: true`. On a
-    session with this metadata, a follower forwards puts, deletes, registrations, and transactions
-    of up to eight operations that write keys or rate limits and return no records. The request
-    must be small, and must not name a namespace.
-    """
     @_builtins.property
     def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """host:port of all members of the cluster. A client that remembers them finds the cluster
@@ -1240,15 +1232,13 @@ class Leadership(_message.Message):
         address: _builtins.str = ...,
         members: _abc.Iterable[_builtins.str] | None = ...,
         cluster_id: _builtins.str = ...,
-        can_relay: _builtins.bool = ...,
         read_from: _builtins.str = ...,
         group: _builtins.int = ...,
         directories: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
-        can_forward: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "can_forward", b"can_forward", "can_relay", b"can_relay", "cluster_id", b"cluster_id", "directories", b"directories", "group", b"group", "leader", b"leader", "members", b"members", "read_from", b"read_from", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "cluster_id", b"cluster_id", "directories", b"directories", "group", b"group", "leader", b"leader", "members", b"members", "read_from", b"read_from", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

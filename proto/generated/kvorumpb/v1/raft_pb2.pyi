@@ -242,7 +242,7 @@ class PeerHello(_message.Message):
     """
     allowed_feature_level: _builtins.int
     version: _builtins.str
-    """The version of the sender. If it is empty, the recipient takes it from the sender's status."""
+    """The version of the sender. The recipient refuses a hello without it."""
     wants_log_times: _builtins.bool
     """The sender has only estimated the log time of a group. The recipient responds at once with a
     window that has `log_times_ms`.
@@ -507,7 +507,6 @@ class Heartbeat(_message.Message):
     READ_ROUND_FIELD_NUMBER: _builtins.int
     COMMITTED_FIELD_NUMBER: _builtins.int
     ECHO_FIELD_NUMBER: _builtins.int
-    ANSWERS_READS_FIELD_NUMBER: _builtins.int
     IS_QUIET_FIELD_NUMBER: _builtins.int
     commit: _builtins.int
     """The commit index, but not above the entries that the recipient certainly has."""
@@ -519,8 +518,6 @@ class Heartbeat(_message.Message):
     """The newest `HeartbeatReply.clock` that the leader has received from the recipient. `committed`
     includes everything that was committed before the recipient's clock had this value.
     """
-    answers_reads: _builtins.bool
-    """Always true: the leader answers a ReadIndexRequest."""
     is_quiet: _builtins.bool
     """The leader waits for nothing. The reply may therefore leave with the next heartbeats that the
     recipient sends for its own groups.
@@ -532,12 +529,11 @@ class Heartbeat(_message.Message):
         read_round: _builtins.int = ...,
         committed: _builtins.int = ...,
         echo: _builtins.int = ...,
-        answers_reads: _builtins.bool = ...,
         is_quiet: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers_reads", b"answers_reads", "commit", b"commit", "committed", b"committed", "echo", b"echo", "is_quiet", b"is_quiet", "read_round", b"read_round"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "committed", b"committed", "echo", b"echo", "is_quiet", b"is_quiet", "read_round", b"read_round"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -697,7 +693,6 @@ class SnapshotHeader(_message.Message):
     RECIPIENT_FIELD_NUMBER: _builtins.int
     TRANSFER_FIELD_NUMBER: _builtins.int
     CONTINUES_FIELD_NUMBER: _builtins.int
-    POLLS_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     term: _builtins.int
     """The term of the leader that sends the snapshot."""
@@ -717,8 +712,6 @@ class SnapshotHeader(_message.Message):
     """Distinguishes the transfers of one term. 0 if the sender cannot continue this transfer."""
     continues: _builtins.bool
     """The chunks follow those that the recipient has from earlier streams of this transfer."""
-    polls: _builtins.bool
-    """The sender understands `InstallSnapshotResponse.reading`."""
     @_builtins.property
     def hello(self) -> Global___PeerHello: ...
     def __init__(
@@ -735,11 +728,10 @@ class SnapshotHeader(_message.Message):
         recipient: _builtins.int = ...,
         transfer: _builtins.int = ...,
         continues: _builtins.bool = ...,
-        polls: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["hello", b"hello"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["configuration", b"configuration", "continues", b"continues", "files_bytes", b"files_bytes", "group", b"group", "hello", b"hello", "last_index", b"last_index", "last_term", b"last_term", "polls", b"polls", "recipient", b"recipient", "sender", b"sender", "term", b"term", "transfer", b"transfer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["configuration", b"configuration", "continues", b"continues", "files_bytes", b"files_bytes", "group", b"group", "hello", b"hello", "last_index", b"last_index", "last_term", b"last_term", "recipient", b"recipient", "sender", b"sender", "term", b"term", "transfer", b"transfer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

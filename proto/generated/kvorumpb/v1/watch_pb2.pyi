@@ -436,13 +436,10 @@ class WatchBegun(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     REVISION_FIELD_NUMBER: _builtins.int
-    ANSWERS_PROGRESS_FIELD_NUMBER: _builtins.int
     LOG_TIME_MS_FIELD_NUMBER: _builtins.int
     NEXT_LOG_TIME_MS_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
     """The watch reports the changes after this revision."""
-    answers_progress: _builtins.bool
-    """Always true: the node understands RequestProgress."""
     log_time_ms: _builtins.int
     """The log times at which `revision` and the next revision were written, or 0 if the node does not
     have that revision. A client that continues a watch compares them with the `log_time_ms` that it
@@ -455,13 +452,12 @@ class WatchBegun(_message.Message):
         self,
         *,
         revision: _builtins.int = ...,
-        answers_progress: _builtins.bool = ...,
         log_time_ms: _builtins.int = ...,
         next_log_time_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers_progress", b"answers_progress", "log_time_ms", b"log_time_ms", "next_log_time_ms", b"next_log_time_ms", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["log_time_ms", b"log_time_ms", "next_log_time_ms", b"next_log_time_ms", "revision", b"revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -191,9 +191,6 @@ def remove(
     majority. The other namespaces have one replica less until the cluster has rebuilt it, which it
     does not do while moves are paused. A node that joins automatically after the loss of its disk
     removes its former member in the same way.
-
-    Commands and clients of versions without namespaces do not wait for the moves. They report that
-    the node still has replicas, and succeed if you repeat the removal later.
     """
 
     async def remove_and_explain(admin: ClusterAdmin) -> None:

@@ -4,8 +4,7 @@
     PREFIX::worker:ID            the deployment of a running worker. It expires with the lease
 
 A scheduled job does not run its task. It enqueues the task in the transaction that finishes the
-job. So each run is enqueued exactly once, and has its own ID, result and attempts. Workers of
-versions without schedules can run these tasks, and never see the scheduled jobs.
+job. So each run is enqueued exactly once, and has its own ID, result and attempts.
 
 Aliases of the setting TASKS with the same prefix share these keys. So a worker declares the
 schedules of all these aliases, whichever it serves.
