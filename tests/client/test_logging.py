@@ -118,7 +118,6 @@ def test_nothing_is_printed_without_a_logging_configuration() -> None:
 @pytest.mark.parametrize(
     ("error", "is_harmless"),
     [
-        (BlockingIOError(), True),
         (RuntimeError("Event loop is closed"), True),
         (RuntimeError("another cause"), False),
     ],

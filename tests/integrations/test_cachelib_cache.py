@@ -72,7 +72,6 @@ def test_a_counter_has_the_default_timeout(cache: KvorumCache) -> None:
     assert 200 < (shared_store("memory:").ttl("cachelib:a") or 0) <= 300
 
 
-@pytest.mark.skipif(not hasattr(serializers, "JSONSerializer"), reason="an old cachelib")
 def test_another_serializer(cache: KvorumCache) -> None:
     cache.serializer = serializers.JSONSerializer()
     assert cache.set("a", {"b": 1})
@@ -182,9 +181,17 @@ def test_flask_caching() -> None:
 
 
 def test_a_third_positional_argument_is_refused() -> None:
-    """Only Flask-Caching before 2.5 may pass four. `make test-lowest` runs this file with it."""
     with pytest.raises(TypeError, match="at most two positional arguments"):
         KvorumCache("memory:", 300, ["memory:"], {})
+
+
+def test_an_old_flask_caching_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    def as_before_2_5(*arguments: str, **options: Any) -> KvorumCache:
+        return KvorumCache(*(Flask(__name__), {}, arguments, options))  # type: ignore[arg-type]  # on purpose
+
+    monkeypatch.setattr("flask_caching.import_string", lambda _: as_before_2_5)
+    with pytest.raises(TypeError, match=r"needs Flask-Caching 2\.5"):
+        flask_cache()
 
 
 def test_the_option_namespace_is_an_error() -> None:

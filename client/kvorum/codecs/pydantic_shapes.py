@@ -30,8 +30,7 @@ _SERIALIZERS: Final[Any] = (PlainSerializer, WrapSerializer, Json)
 def read(model: type) -> Shape:
     """Raises `NameError` if the model names a class that is not defined yet."""
     adapter: TypeAdapter[Any] = TypeAdapter(model)
-    # Before pydantic 2.10, an adapter has no `rebuild`, and raises the `NameError` itself.
-    if hasattr(adapter, "rebuild") and adapter.rebuild(raise_errors=False) is False:
+    if adapter.rebuild(raise_errors=False) is False:
         raise NameError(model.__name__)
     shapes = _Reader(adapter.core_schema).shapes(adapter.core_schema)
     return next((shape for shape in shapes if shape.member), Shape())

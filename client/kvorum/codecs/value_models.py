@@ -13,7 +13,6 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass, is_dataclass
 from functools import lru_cache, partial
-from inspect import signature
 from typing import Any, Final
 
 from kvorum.codecs.annotations import parts_of
@@ -117,7 +116,7 @@ def _standard_model(kind: Any) -> Model:
         from pydantic import PydanticUserError  # noqa: PLC0415 - an optional library
     except ImportError:  # also with pydantic 1
         raise InvalidValue(
-            f"{name_of(kind)} needs the library pydantic: run pip install 'pydantic>=2.11'"
+            f"{name_of(kind)} needs the library pydantic: run pip install 'pydantic>=2.12'"
         ) from None
     try:
         return _pydantic_model(kind)
@@ -142,9 +141,6 @@ def _pydantic_model(kind: Any) -> Model:
     declared: dict[str, Any] = getattr(kind, "__pydantic_fields__", {})
     own = (*declared, *_dataclass_fields(kind))
     names = {*own, *(field.alias for field in declared.values())}
-    # Since pydantic 2.11. Older versions read a field only by its validation alias.
-    can_name = "by_name" in signature(adapter.validate_json).parameters
-    options: dict[str, Any] = {"by_alias": True, "by_name": True} if can_name else {}
 
     def to_plain(instance: Any) -> Any:
         # By alias, which other readers expect. If a field has only a serialization alias, it cannot
@@ -179,7 +175,7 @@ def _pydantic_model(kind: Any) -> Model:
 
     def validated(read: Callable[..., Any], data: Any) -> Any:
         try:
-            return read(data, **options)
+            return read(data, by_alias=True, by_name=True)
         except ValidationError as error:
             details = error.errors(include_url=False, include_context=False, include_input=False)
         # Only the first part of a location, if it is a field: the other parts can be keys of a

@@ -66,17 +66,10 @@ try:
     from limits import RateLimitItem, parse_many
     from limits.aio import storage as aio
     from limits.errors import ConfigurationError
-    from limits.storage import MovingWindowSupport, Storage
+    from limits.storage import MovingWindowSupport, SlidingWindowCounterSupport, Storage
+    from limits.storage.base import TimestampedSlidingWindow
 except ImportError as error:
     raise missing("limits", error) from error
-
-if TYPE_CHECKING or hasattr(aio, "SlidingWindowCounterSupport"):
-    from limits.aio.storage import SlidingWindowCounterSupport as _AsyncSlidingWindows
-    from limits.storage import SlidingWindowCounterSupport
-    from limits.storage.base import TimestampedSlidingWindow
-else:  # This strategy exists since limits 4.1.
-    SlidingWindowCounterSupport = _AsyncSlidingWindows = type("_NoSlidingWindows", (), {})
-    TimestampedSlidingWindow = type("_NoTimestamps", (), {})
 
 if TYPE_CHECKING:
     from kvorum._base.security import TLS
@@ -459,7 +452,7 @@ class AsyncKvorumStorage(
     _Options,
     aio.Storage,
     aio.MovingWindowSupport,
-    _AsyncSlidingWindows,
+    aio.SlidingWindowCounterSupport,
     TimestampedSlidingWindow,
 ):
     """`KvorumStorage` for `limits.aio`: `storage_from_string("async+kvorum://h1,h2,h3")`."""

@@ -5,7 +5,6 @@ import gzip
 import json
 import time
 from collections.abc import Iterator
-from importlib import metadata
 from io import BufferedReader, BytesIO
 from typing import Any
 
@@ -563,14 +562,6 @@ def test_a_first_line_beyond_the_limit_is_refused(monkeypatch: pytest.MonkeyPatc
 
 
 # .env and gzip
-
-
-def test_an_old_python_dotenv_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Version 0.13 cannot read `NAME=two  spaces`."""
-    monkeypatch.setattr(metadata, "version", lambda _: "0.13.0")
-    with pytest.raises(InvalidArgument, match=r"needs python-dotenv 0\.19 or newer.* 0\.13\.0"):
-        values("NAME=two  spaces")
-    assert values("key,value\na,1")
 
 
 def test_an_env_file() -> None:

@@ -10,9 +10,8 @@ thread or the socket, so this module replaces two functions in gRPC's extension 
   and an event loop handles all events after each byte.
 - A read must take only one byte. gRPC stops at an event whose event loop is closed, and only the
   remaining bytes make it handle the later events.
-- The read must not fail. Each byte wakes all event loops that use gRPC, and only one of them gets
-  it. With older versions of gRPC, the others would log a BlockingIOError (grpc/grpc#25364).
-  The thread that frees the last channel can also close the socket just before a read.
+- The read must not fail. The thread that frees the last channel can close the socket just before a
+  read.
 - Under gevent, a `threading.Thread` is a greenlet, and the poller would never yield. gevent's
   sockets belong to the thread that has created them. gRPC's own support for gevent covers only its
   blocking API. Other threads of gRPC stay greenlets.
@@ -49,18 +48,14 @@ def prepare_poller() -> None:
 
 
 def log_unless_spurious(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """Log unhandled exceptions, except for two of gRPC that have no meaning.
-
-    If several event loops of a process have channels, gRPC wakes all of them, and raises a
-    BlockingIOError in those without work (grpc/grpc#25364). `prepare_poller` prevents this, unless
-    the program has used grpc.aio before kvorum.
+    """Log unhandled exceptions, except for one of gRPC that has no meaning.
 
     The last event of a cancelled call can arrive after the end of its `asyncio.run`. Another event
     loop then fails to deliver it, but nobody waits for it.
     """
     error: Any = context.get("exception")
     # The message does not name the callback if another thread has cancelled it in the meantime.
-    is_spurious = (_is_late(error) or isinstance(error, BlockingIOError)) and any(
+    is_spurious = _is_late(error) and any(
         frame.f_code.co_name.endswith("PollerCompletionQueue._handle_events")
         for frame, _ in traceback.walk_tb(error.__traceback__)
     )

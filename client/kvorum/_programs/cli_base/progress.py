@@ -1,7 +1,7 @@
 """Shows how many records a command has imported, exported or deleted."""
 
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from typing import Final
 
 from rich.progress import (
@@ -77,8 +77,7 @@ def show_progress(
     )
     counter = RecordCounter(display, verb, total_bytes)
     try:
-        # Before version 14.3, rich prints an empty line when a disabled display stops.
-        with nullcontext() if display.disable else display:
+        with display:
             yield counter
     except BaseException:
         is_summary_needed |= counter.records > 0

@@ -3,7 +3,6 @@
 import re
 from collections import Counter
 from collections.abc import Iterator
-from importlib import metadata
 from io import StringIO
 from typing import Final
 
@@ -19,9 +18,6 @@ _ASSIGNMENT: Final = re.compile(r"(?!sep=.\W*\n)(export[ \t]+)?[A-Za-z_][\w.-]*[
 _MARK: Final = re.compile("^\ufeff", re.MULTILINE)
 """Concatenated files can have byte-order marks in the middle."""
 
-_OLDEST_LIBRARY: Final = (0, 19)
-"""Older versions of python-dotenv have other rules for spaces in values without quotes."""
-
 
 def begins_with_variable(beginning: str) -> bool:
     return bool(_ASSIGNMENT.match(_COMMENTS.sub("", beginning, count=1)))
@@ -31,9 +27,8 @@ def read_variables(source: TextInput, notes: Counter[str]) -> Iterator[Item]:
     """Convert each variable to an object with the fields `key` and `value`.
 
     Raises:
-        InvalidArgument: a line is neither a variable nor a comment, or python-dotenv is too old.
+        InvalidArgument: a line is neither a variable nor a comment.
     """
-    _check_library()
     from dotenv.parser import parse_stream  # noqa: PLC0415 - only this format needs it
 
     content = source.read(limits.MAX_SETTINGS_FILE_BYTES + 1)
@@ -54,14 +49,3 @@ def read_variables(source: TextInput, notes: Counter[str]) -> Iterator[Item]:
                 f"line {line}: expected NAME=value with closed quotes, as in a .env file; if the"
                 " file is a table, give --format csv"
             )
-
-
-def _check_library() -> None:
-    installed = metadata.version("python-dotenv")
-    if tuple(map(int, re.findall(r"\d+", installed))) < _OLDEST_LIBRARY:
-        oldest = ".".join(map(str, _OLDEST_LIBRARY))
-        raise InvalidArgument(
-            f"a .env file needs python-dotenv {oldest} or newer, because the installed version"
-            f" {installed} reads some values differently: upgrade it, or run the import in another"
-            " environment"
-        )
