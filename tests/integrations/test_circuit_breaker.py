@@ -18,7 +18,6 @@ from kvorum.integrations.limits import AsyncKvorumStorage, KvorumStorage
 from kvorum.integrations.shared_store import shared_store
 from kvorum.integrations.starlette import RateLimitMiddleware, RequestSession, SessionMiddleware
 from kvorum.patterns import RateLimiter, SessionStore
-from kvorum.toolkit import ProcessStamp
 from tests.integrations.asgi import bare_response, client_of
 from tests.integrations.silence import silent
 from tests.support.client.outages import unreachable_target
@@ -110,7 +109,7 @@ async def test_only_calls_with_the_same_timeout_in_the_same_process_are_refused(
     with pytest.raises(DeadlineExceeded, match="earlier call: no answer"), guard(kv, 5, no_answer):
         pass
     assert not refuses(kv, timeout=30)
-    with patch.object(ProcessStamp, "is_inherited", return_value=True):
+    with patch("kvorum._base.platform.process_stamp.getpid", return_value=0):
         assert not refuses(kv)
 
 

@@ -14,11 +14,19 @@ circuit_breaker.py has the general rules. These apply to the calls of a store:
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, cast
+from weakref import ref
 
 from kvorum._base.protocol.declined import DECLINED, Declined
 from kvorum._base.protocol.operations import NO_KEYS, is_renewal
 from kvorum._transport.backend import Backend, Feed, RootBackend, Wait
-from kvorum._transport.circuit_breaker import CircuitBreaker, Guard, Peers, Start, start_here
+from kvorum._transport.circuit_breaker import (
+    CircuitBreaker,
+    Guard,
+    Peers,
+    Start,
+    breakers_of,
+    start_here,
+)
 from kvorum._transport.pending import RESOLUTION_SECONDS, is_for_any_node
 from kvorumpb.v1.kv_pb2 import STALE, Call, ListRequest, Reply
 from kvorumpb.v1.namespace_pb2 import GroupInfo
@@ -35,15 +43,12 @@ class GuardedBackend(RootBackend):
         self._inner = inner
         self._timeout_seconds = timeout_seconds
         self._peers = peers or Peers()
-        self._leader, self._any_node = (
-            CircuitBreaker(
-                self._peers,
-                timeout_seconds,
-                partial(_read, inner, is_stale=is_stale),
-                needs_leader=not is_stale,
-            )
-            for is_stale in (False, True)
-        )
+
+        def create(position: int) -> CircuitBreaker:
+            read = partial(_read, ref(inner), is_stale=position == 1)
+            return CircuitBreaker(self._peers, timeout_seconds, read, needs_leader=position == 0)
+
+        self._leader, self._any_node = breakers_of(self, "calls", 2, create)
 
     async def group(self, info: GroupInfo) -> Backend:
         inner = await cast("RootBackend", self._inner).group(info)
@@ -93,9 +98,10 @@ def _start_from_outside(wait: Wait, probe: Callable[[], Any]) -> None:
     wait(start())
 
 
-async def _read(group: Backend, *, is_stale: bool, timeout: float) -> None:
+async def _read(backend: ref[Backend], *, is_stale: bool, timeout: float) -> None:
     """Read the revision, which any permission in the namespace allows."""
     call = Call(list=ListRequest(range=NO_KEYS))
     if is_stale:
         call.list.consistency = STALE
-    await group.call(call, timeout_seconds=timeout)
+    if (group := backend()) is not None:
+        await group.call(call, timeout_seconds=timeout)

@@ -9,6 +9,8 @@ Rules:
 - A circuit breaker stands for the calls to one group that have one timeout. Each call passes a
   `Guard`. breaker_backend.py creates those for the calls of a store, and the integrations their
   own.
+- All circuit breakers come from `breakers_of`. Calls with the same owner and kind share them. They
+  end with their owner, and a forked process gets new ones, because it has no probes.
 - One that opens makes its peers suspect. Otherwise, an outage would block a worker once for each
   namespace, partition and integration.
 - This does not apply to peers with a longer timeout, whose calls may outlast a failover. Calls that
@@ -19,18 +21,18 @@ Rules:
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Hashable, Sequence
 from contextlib import suppress
 from contextvars import Context
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
 from typing import Any, Final, NamedTuple, Protocol
-from weakref import WeakValueDictionary
+from weakref import WeakKeyDictionary
 
 from kvorum._base.platform.clocks import monotonic
 from kvorum._base.platform.forks import may_fork_unannounced
-from kvorum._base.platform.process_stamp import ProcessStamp
+from kvorum._base.platform.process_stamp import PerProcess
 from kvorum.errors import (
     Closed,
     DeadlineExceeded,
@@ -88,20 +90,12 @@ class _Outage(NamedTuple):
         return DeadlineExceeded(message, maybe_applied=False)
 
 
+@dataclass(slots=True, eq=False)
 class Peers:
-    """Circuit breakers that learn of outages from each other. All threads may use it."""
+    """Circuit breakers with the same object learn of outages from each other."""
 
-    def __init__(self) -> None:
-        self.opened_at = 0
-        """The moment of the last timeout that has opened one of them."""
-        self._all = WeakValueDictionary[int, "CircuitBreaker"]()
-
-    def add(self, breaker: CircuitBreaker) -> None:
-        self._all[now()] = breaker
-
-    def in_this_process(self) -> list[CircuitBreaker]:
-        found = (reference() for reference in self._all.valuerefs())
-        return [one for one in found if one is not None and not one.stamp.is_inherited()]
+    opened_at: int = 0
+    """The moment of the last timeout that has opened one of them."""
 
 
 class CircuitBreaker:
@@ -114,8 +108,6 @@ class CircuitBreaker:
         self, peers: Peers, timeout_seconds: float, read: Read | None, *, needs_leader: bool = True
     ) -> None:
         """Without a `read`, it has no peers, and its guards have a read."""
-        self.stamp: Final = ProcessStamp()
-        """A forked process needs a new circuit breaker, because it has no probe."""
         self.outage: _Outage | None = None
         """Why the probe runs. None if the circuit breaker is closed."""
         self.has_timed_out = False
@@ -126,7 +118,6 @@ class CircuitBreaker:
         self._is_needed = False
         """A call has failed since the last read of the probe began."""
         self._answered_at = 0
-        peers.add(self)
 
     @property
     def is_in_doubt(self) -> bool:
@@ -180,7 +171,9 @@ class CircuitBreaker:
             self._start_probe(outage, start, None)
 
     def _inform_peers(self, start: Start) -> None:
-        peers = self._peers.in_this_process()
+        owners = _registry.get().values()
+        every = (one for kinds in owners for known in kinds.copy().values() for one in known)
+        peers = [one for one in every if one._peers is self._peers]  # noqa: SLF001 - of this class
         for outage in filter(None, {peer.outage for peer in peers}):
             for peer in peers:
                 peer.suspect(outage, start)
@@ -212,6 +205,27 @@ class CircuitBreaker:
             self.on_answer()
         finally:
             self._close()
+
+
+_registry: Final = PerProcess(WeakKeyDictionary[object, dict[Hashable, list[Any]]])
+
+
+def breakers_of[B: CircuitBreaker](
+    owner: object, kind: Hashable, number: int, create: Callable[[int], B]
+) -> list[B]:
+    """Return this number of circuit breakers. At the first call, `create` gets each position.
+
+    They must not refer to their owner, which would then stay in the registry forever.
+    """
+    registry = _registry.get()
+    kinds = registry.get(owner) or registry.setdefault(owner, {})
+    key = kind, number
+    return kinds.get(key) or kinds.setdefault(key, list(map(create, range(number))))
+
+
+def known_breakers(owner: object) -> list[list[CircuitBreaker]]:
+    """Return each result that `breakers_of` has had for this owner."""
+    return list(_registry.get().get(owner, {}).values())
 
 
 @dataclass(slots=True)

@@ -9,12 +9,12 @@ the store, the timeout and the partition, and it selects their peers:
 - With `circuit_breaker=True`, all calls also pass through the circuit breakers of the store.
 """
 
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from math import inf
 from typing import Final
-from weakref import WeakKeyDictionary, ref
+from weakref import ref
 
 from kvorum._transport.circuit_breaker import (
     PROBE_SECONDS,
@@ -24,6 +24,8 @@ from kvorum._transport.circuit_breaker import (
     Peers,
     Read,
     Start,
+    breakers_of,
+    known_breakers,
     start_here,
 )
 from kvorum.codecs import Key
@@ -51,9 +53,6 @@ FAILOVER_SECONDS: Final = 5.0
 """The default timeout of the integrations. With the default settings of the nodes, it leaves time
 for a failover with a second election (docs/performance.md#failover)."""
 
-_breakers = WeakKeyDictionary[object, dict[Hashable, list[CircuitBreaker]]]()
-"""The circuit breakers that a store or a pattern uses. Each list has one for each partition."""
-
 
 def guard(
     store: object, timeout: float | None, read: Read, key: Key | None = None
@@ -63,7 +62,7 @@ def guard(
     With a `key`, `store` is a `KV`, and the calls and the probe need the partition of this key.
     """
     partitions = (known_partition_count(store) or 1) if key and isinstance(store, KV) else 1
-    every = _breakers_of(
+    every = breakers_of(
         store, timeout, partitions, lambda _: CircuitBreaker(Peers(), timeout or inf, None)
     )
     needed = [every[partition_of(key or "", partitions)]]
@@ -90,7 +89,7 @@ def guard_sync(
         peers = kv._backend.connection.breakers  # noqa: SLF001 - shared with those of the store
         return CircuitBreaker(peers, timeout, partial(_read, ref(kv), number, partitions))
 
-    every = needed = _breakers_of(store, timeout, partitions, create)
+    every = needed = breakers_of(store, timeout, partitions, create)
     if partitions > 1 and used is not None:
         needed = [every[partition_of(one, partitions)] for one in used]
     start = partial(start_in_background, kv)
@@ -103,9 +102,8 @@ def guard_sync(
 
 def is_partly_away(store: object) -> bool:
     """Whether calls to a partition of the store are refused. Other partitions may answer."""
-    kinds = tuple(_breakers.get(store, {}).values())
-    partitions = (breaker for breakers in kinds if len(breakers) > 1 for breaker in breakers)
-    return any(one.outage is not None and not one.stamp.is_inherited() for one in partitions)
+    partitioned = (breakers for breakers in known_breakers(store) if len(breakers) > 1)
+    return any(one.outage is not None for breakers in partitioned for one in breakers)
 
 
 async def _admit(needed: Sequence[CircuitBreaker], start: Start) -> None:
@@ -115,18 +113,8 @@ async def _admit(needed: Sequence[CircuitBreaker], start: Start) -> None:
             await breaker.admit(start, waits=True)
 
 
-def _breakers_of(
-    store: object, kind: Hashable, partitions: int, create: Callable[[int], CircuitBreaker]
-) -> list[CircuitBreaker]:
-    known = _breakers.get(store) or _breakers.setdefault(store, {})
-    found = known.get((kind, partitions))
-    if found is None or found[0].stamp.is_inherited():
-        found = known[kind, partitions] = [create(number) for number in range(partitions)]
-    return found
-
-
 async def _read(store: ref[KV], number: int, partitions: int, *, timeout: float) -> None:
-    """The reference is weak, because the store would otherwise stay in `_breakers` forever."""
+    """The reference is weak, because the store owns the circuit breaker."""
     if (kv := store()) is not None:
         kv = kv if partitions == 1 else kv.partition(tag_of_partition(number, partitions))
         await kv.revision(timeout=timeout)

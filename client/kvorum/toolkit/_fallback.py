@@ -4,31 +4,32 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from math import inf
-from typing import Final
-from weakref import WeakKeyDictionary
 
 from kvorum._base.platform.clocks import monotonic
 from kvorum._base.platform.forks import may_fork_unannounced
-from kvorum._base.platform.process_stamp import PerProcess
-from kvorum._transport.circuit_breaker import SUSPECT_SECONDS, CircuitBreaker, Peers, Read, now
+from kvorum._transport.circuit_breaker import (
+    SUSPECT_SECONDS,
+    CircuitBreaker,
+    Peers,
+    Read,
+    breakers_of,
+    now,
+)
 from kvorum.errors import Closed, KvorumError
 from kvorum.kv import KV
 from kvorum.toolkit import start_in_background
 from kvorum.toolkit._outage import Outage
 
 
-class _State:
+class _Breaker(CircuitBreaker):
     """What the blocks with one name know about a store."""
 
     def __init__(self, name: str) -> None:
-        self.breaker = breaker = CircuitBreaker(Peers(), inf, None)
-        self.outage = Outage(name, lambda: breaker.outage is not None)
+        super().__init__(Peers(), inf, None)
+        self.log = Outage(name, lambda: self.outage is not None)
         self.closing = Outage(name)
         """It never ends, because the calls that succeed use another store object."""
         self._checked_until = 0.0
-
-    def on_error(self, error: KvorumError, began: int, kv: KV, read: Read) -> None:
-        self.breaker.on_error(error, began, partial(start_in_background, kv), read)
 
     def check(self, kv: KV, read: Read, waited_seconds: float) -> None:
         """Find out in the background whether an interrupted call has waited because of an outage.
@@ -41,18 +42,12 @@ class _State:
             try:
                 await read(timeout=seconds)
             except KvorumError as error:
-                self.on_error(error, began, kv, read)
+                self.on_error(error, began, partial(start_in_background, kv), read)
 
         if monotonic() >= self._checked_until and not may_fork_unannounced():
             self._checked_until = monotonic() + seconds
             with suppress(Closed):
                 start_in_background(kv, check)
-
-
-_known: Final = WeakKeyDictionary[KV, dict[tuple[str, str], PerProcess[_State]]]()
-"""The state for each opened store, namespace and name. A program can create a pattern, and the
-store for its namespace, in each request. A result of `partition` has its own state, because there
-can be any number of keys."""
 
 
 class StoreIsAway(Exception):
@@ -70,31 +65,33 @@ def guarded(kv: KV, name: str, key: str) -> Iterator[None]:
     The end of a block does not count as an answer. The block may have waited for another process,
     or for the later functions of `together`, while the store has failed.
     """
+    # A program can create a pattern, and the store for its namespace, in each request. A result of
+    # `partition` has its own circuit breaker, because there can be any number of keys.
     opened = kv._owner if kv._backend.partition_key is None else None  # noqa: SLF001 - only patterns need this
-    known, scope = _known.setdefault(opened or kv, {}), (kv.namespace_name, name)
-    state = (known.get(scope) or known.setdefault(scope, PerProcess(partial(_State, name)))).get()
+    [breaker] = breakers_of(opened or kv, (kv.namespace_name, name), 1, lambda _: _Breaker(name))
     began, began_seconds = now(), monotonic()
     try:
-        state.breaker.refuse()
+        breaker.refuse()
         try:
             yield
         except KvorumError as error:
-            state.on_error(error, began, *_probe(kv, opened, key))
+            read = _probe(kv, opened, key)
+            breaker.on_error(error, began, partial(start_in_background, kv), read)
             raise
         except BaseException:  # such as a cancellation, or the time limit of gevent or Celery
             with suppress(Closed):
-                state.check(*_probe(kv, opened, key), monotonic() - began_seconds)
+                breaker.check(kv, _probe(kv, opened, key), monotonic() - began_seconds)
             raise
     except KvorumError as error:
-        with state.closing if isinstance(error, Closed) else state.outage:
+        with breaker.closing if isinstance(error, Closed) else breaker.log:
             raise
     else:
-        with state.outage:
+        with breaker.log:
             return
     raise StoreIsAway
 
 
-def _probe(kv: KV, opened: KV | None, key: str) -> tuple[KV, Read]:
+def _probe(kv: KV, opened: KV | None, key: str) -> Read:
     """The request may close its store, which would end the probe for all other requests."""
     probed = kv if opened is None else kv.namespace(kv.namespace_name)
-    return kv, partial(probed.exists, key, consistency="linearizable")
+    return partial(probed.exists, key, consistency="linearizable")

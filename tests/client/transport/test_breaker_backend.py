@@ -1,6 +1,8 @@
 """Which calls open the circuit breaker of a store, and which calls it refuses."""
 
 import asyncio
+import gc
+import weakref
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Any
@@ -104,3 +106,12 @@ async def test_a_timeout_in_the_calling_thread_opens_it(guarded: GuardedBackend)
     with suppress(DeadlineExceeded):
         await asyncio.to_thread(guarded.call_here, GET, TIMEOUT, wait)
     assert await outcome(guarded) == "refused"
+
+
+def test_the_registry_keeps_no_backend_alive() -> None:
+    group: Any = Group(asyncio.Event())
+    group.outer = GuardedBackend(group, TIMEOUT)
+    alive = weakref.ref(group)
+    del group
+    gc.collect()
+    assert alive() is None
