@@ -308,8 +308,7 @@ def test_integrations_use_the_public_api_where_it_exists() -> None:
     annotations = {
         "kvorum._base.security",
         "kvorum._base.security.TLS",
-        "kvorum._base.security.connection",
-        "kvorum._base.security.connection.TokenSource",
+        "kvorum._base.security.TokenSource",
     }
     for path in sources(CLIENT / "integrations"):
         allowed = ("kvorum.integrations", "kvorum.toolkit", *exceptions.get(path.name, ()))

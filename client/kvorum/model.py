@@ -10,7 +10,7 @@ from kvorum.durations import Duration
 Algorithm = Literal["sliding_log", "sliding_counter", "gcra"]
 """The algorithm of a rate limit: see `RateLimit`."""
 
-Comparison = Literal["==", "!=", "<", ">"]
+type Comparison = Literal["==", "!=", "<", ">"]
 """How a check compares the field of a record, on the left, with its argument."""
 
 
@@ -19,7 +19,7 @@ class HasLeaseId(Protocol):
     def id(self) -> int: ...
 
 
-LeaseOrId = HasLeaseId | int
+type LeaseOrId = HasLeaseId | int
 """A `KeyLease`, a `LeaseInfo`, or the ID of a lease."""
 
 

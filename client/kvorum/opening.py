@@ -1,15 +1,14 @@
 """`kvorum.open` and `kvorum.open_sync`."""
 
-from __future__ import annotations
-
 # ruff: noqa: A001 - the public API has arguments with the names `type` and `timeout`
 import os
 from collections.abc import Generator
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kvorum import limits
 from kvorum._base.protocol.namespaces import DEFAULT
+from kvorum._base.security import TLS, TokenSource
 from kvorum._base.switches import BLOCKING_SESSIONS_VARIABLE, HELPER_VARIABLE, read_switch
 from kvorum._base.threads.clean_up import running_for, wait_briefly
 from kvorum._calls.arguments import Consistency, check_bool, check_history, check_timeout
@@ -26,10 +25,6 @@ from kvorum.durations import Duration
 from kvorum.errors import InvalidArgument
 from kvorum.kv import KV
 from kvorum.sync import SyncKV
-
-if TYPE_CHECKING:
-    from kvorum._base.security.connection import TokenSource
-    from kvorum._base.security.tls import TLS
 
 
 class Opening(KV):

@@ -10,7 +10,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from inspect import iscoroutinefunction
-from typing import Any, NoReturn, Self, TypeVar, overload
+from typing import Any, NoReturn, Self, overload
 
 from kvorum._base.platform.greenlets import Mutex, caller_id
 from kvorum._base.threads.caller import run_for, start_in_caller
@@ -23,14 +23,6 @@ from kvorum.codecs import Key
 from kvorum.durations import Duration
 from kvorum.errors import Closed, InvalidArgument
 from kvorum.kv import KV
-
-T = TypeVar("T")
-T1 = TypeVar("T1")
-T2 = TypeVar("T2")
-T3 = TypeVar("T3")
-T4 = TypeVar("T4")
-T5 = TypeVar("T5")
-T6 = TypeVar("T6")
 
 
 class SyncKV(BlockingKV):
@@ -94,15 +86,15 @@ class SyncKV(BlockingKV):
         return [self if kv is self._inner else _Derived(kv, self._thread) for kv in stores]
 
     @overload
-    def together(self, f1: Callable[[], T1], f2: Callable[[], T2], /) -> tuple[T1, T2]: ...
+    def together[T1, T2](self, f1: Callable[[], T1], f2: Callable[[], T2], /) -> tuple[T1, T2]: ...
 
     @overload
-    def together(
+    def together[T1, T2, T3](
         self, f1: Callable[[], T1], f2: Callable[[], T2], f3: Callable[[], T3], /
     ) -> tuple[T1, T2, T3]: ...
 
     @overload
-    def together(
+    def together[T1, T2, T3, T4](
         self,
         f1: Callable[[], T1],
         f2: Callable[[], T2],
@@ -112,7 +104,7 @@ class SyncKV(BlockingKV):
     ) -> tuple[T1, T2, T3, T4]: ...
 
     @overload
-    def together(
+    def together[T1, T2, T3, T4, T5](
         self,
         f1: Callable[[], T1],
         f2: Callable[[], T2],
@@ -123,7 +115,7 @@ class SyncKV(BlockingKV):
     ) -> tuple[T1, T2, T3, T4, T5]: ...
 
     @overload
-    def together(
+    def together[T1, T2, T3, T4, T5, T6](
         self,
         f1: Callable[[], T1],
         f2: Callable[[], T2],
@@ -135,7 +127,7 @@ class SyncKV(BlockingKV):
     ) -> tuple[T1, T2, T3, T4, T5, T6]: ...
 
     @overload
-    def together(self, *functions: Callable[[], T]) -> tuple[T, ...]: ...
+    def together[T](self, *functions: Callable[[], T]) -> tuple[T, ...]: ...
 
     def together(self, *functions: Callable[[], Any]) -> tuple[Any, ...]:
         """Make independent calls at once, and return their results in the order of the functions.
@@ -173,7 +165,7 @@ class SyncKV(BlockingKV):
                 )
         return Together(functions, self._thread.call).run()
 
-    def run(self, work: Callable[[KV], Awaitable[T]], *, start_here: bool = False) -> T:
+    def run[T](self, work: Callable[[KV], Awaitable[T]], *, start_here: bool = False) -> T:
         """Run an async function with the underlying `KV`, and return its result.
 
         The function runs in the event loop of the store, which also executes the calls of all
@@ -188,7 +180,7 @@ class SyncKV(BlockingKV):
             return start_in_caller(work(self._inner), lambda rest: self.run(lambda _: rest))
         return self._thread.call(run_for(caller_id(), partial(work, self._inner)))
 
-    def submit(self, work: Callable[[KV], Awaitable[T]]) -> Future[T]:
+    def submit[T](self, work: Callable[[KV], Awaitable[T]]) -> Future[T]:
         """Like `run`, but return a future at once. Cancelling the future cancels the function."""
         with outside_transaction():  # The function runs beside its caller, as a thread does.
             return self._thread.submit(run_for(caller_id(), partial(work, self._inner)))

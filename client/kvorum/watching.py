@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
-from typing import Any, Final, Generic, Literal, Self, TypeVar, cast
+from typing import Any, Final, Literal, Self, cast
 
 from kvorum._base.threads.clean_up import clean_up
 from kvorum._transport.backend import Feed
@@ -21,9 +21,6 @@ from kvorum.errors import InvalidArgument, KvorumError
 from kvorum.limits import KIB, MAX_INTEGER
 from kvorumpb.v1 import watch_pb2
 from kvorumpb.v1.command_pb2 import Record
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 _READ_AHEAD_BYTES: Final = 64 * KIB
 _NO_CHANGES: Final = watch_pb2.Changes()
@@ -38,7 +35,7 @@ _KINDS: Final[dict[int, ChangeKind]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Change(Generic[T]):
+class Change[T]:
     """A change of one key."""
 
     kind: ChangeKind
@@ -63,7 +60,7 @@ class Change(Generic[T]):
 
 
 @dataclass(frozen=True, slots=True)
-class Changes(Generic[T]):
+class Changes[T]:
     """All changes of one revision to the watched keys."""
 
     revision: int
@@ -80,7 +77,7 @@ class Changes(Generic[T]):
         return len(self.changes)
 
 
-class Watch(Generic[T]):
+class Watch[T]:
     """Reports the changes of some keys. `KV.watch` creates it.
 
         async with kv.watch("user:") as watch:
@@ -194,7 +191,7 @@ class Watch(Generic[T]):
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
-    async def _next(self, take: Callable[[], R | None]) -> R:
+    async def _next[R](self, take: Callable[[], R | None]) -> R:
         while (taken := take()) is None:
             await self._receive()
         return taken
@@ -313,7 +310,7 @@ def _check_wait(timeout: object) -> None:
         raise InvalidArgument(f"timeout must be a number of seconds or None, not {timeout!r}")
 
 
-class _Revisions(Generic[T]):
+class _Revisions[T]:
     """An iterator instead of a generator, because a generator ends when its caller is cancelled."""
 
     def __init__(self, wait: Callable[[], Coroutine[Any, Any, Changes[T]]]) -> None:
@@ -326,7 +323,7 @@ class _Revisions(Generic[T]):
         return await self._wait()
 
 
-class SyncWatch(Generic[T]):
+class SyncWatch[T]:
     """`Watch` for threads. `SyncKV.watch` creates it. Only one thread at a time may wait."""
 
     def __init__(self, watch: Watch[T], call: Callable[[Coroutine[Any, Any, Any]], Any], /) -> None:
@@ -376,7 +373,7 @@ class SyncWatch(Generic[T]):
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _next(self, take: Callable[[], R | None]) -> R:
+    def _next[R](self, take: Callable[[], R | None]) -> R:
         """Switch to the thread of the store only if no received change is left."""
         while (taken := take()) is None:
             self._call(self._watch._receive_all())  # noqa: SLF001 - its counterpart

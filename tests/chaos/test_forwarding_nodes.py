@@ -29,7 +29,7 @@ FAULTS = ("kill", "freeze", "cut off", "lose replies", "freeze the leader")
 SLOW = Quality(delay_ms=150)
 """Longer than the timeouts of abandoned writes. A client does not yet consider the node silent."""
 
-Cluster = tuple[Nodes, Proxies]
+type Cluster = tuple[Nodes, Proxies]
 
 
 @pytest.fixture

@@ -17,6 +17,8 @@ def public_modules(package):
 def functions_of(module):
     for name in dir(module):
         found = None if name.startswith("_") else getattr(module, name)
+        if type(found).__module__.startswith("django"):
+            continue  # Even `isinstance` would load its settings.
         members = inspect.getmembers_static(found) if inspect.isclass(found) else [(name, found)]
         for _, one in members:
             if inspect.isfunction(one) and one.__module__.startswith("kvorum"):
@@ -32,4 +34,4 @@ def test_a_signature_names_nothing_that_only_type_checkers_import():
             inspect.signature(function)
         except NameError:
             unreadable.add(function.__module__)
-    assert not unreadable, "these modules need `from __future__ import annotations`"
+    assert not unreadable, "import the names in these modules, or quote them"

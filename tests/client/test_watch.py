@@ -33,7 +33,7 @@ from tests.support.client.fake_server import succeed
 from tests.support.client.fake_watches import WatchingNode, as_asked, begun, changes, progress
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 
-Nodes = tuple[WatchingNode, WatchingNode]
+type Nodes = tuple[WatchingNode, WatchingNode]
 
 
 async def soon(awaitable: Any) -> Any:

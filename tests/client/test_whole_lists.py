@@ -15,7 +15,7 @@ from kvorum.testing import advance
 from kvorumpb.v1.kv_pb2 import Call, Reply
 from tests.support.seeds import seeds
 
-State = dict[str, tuple[bytes, list[str]]]
+type State = dict[str, tuple[bytes, list[str]]]
 """For each key, its value and its values in the index."""
 
 

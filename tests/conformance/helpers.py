@@ -3,13 +3,11 @@
 import secrets
 import time
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from kvorum import KV, Entry, Transaction
 from tests.conformance.with_tasks import sleep
 from tests.support.eventually import DEADLINE_SECONDS
-
-R = TypeVar("R")
 
 T = "{t}"
 """A hash tag. Keys that begin with it can be used together, also in a partitioned namespace."""
@@ -32,7 +30,7 @@ def keys(entries: Iterable[Entry[Any]]) -> list[str]:
     return [entry.key for entry in entries]
 
 
-def present(result: R | None) -> R:
+def present[R](result: R | None) -> R:
     assert result is not None
     return result
 
@@ -50,7 +48,7 @@ async def fill(kv: KV, prefix: str, numbers: Iterable[int]) -> int:
     return (await atomic.commit()).revision
 
 
-async def until(read: Callable[[], Awaitable[R]], holds: Callable[[R], object] = bool) -> R:
+async def until[R](read: Callable[[], Awaitable[R]], holds: Callable[[R], object] = bool) -> R:
     """Repeat a read until the condition holds for its result, and return that result."""
     deadline = time.monotonic() + DEADLINE_SECONDS
     while not holds(result := await read()):

@@ -34,7 +34,7 @@ from tests.conformance.servers import Servers
 from tests.conformance.stores import Store
 from tests.conformance.translation import blocking
 
-Scenario = Callable[..., Any]
+type Scenario = Callable[..., Any]
 
 
 class Program:

@@ -3,11 +3,9 @@
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import kvorum
-
-T = TypeVar("T")
 
 IS_BLOCKING: bool = False
 Barrier = asyncio.Barrier
@@ -16,13 +14,13 @@ open_store = kvorum.open
 sleep = asyncio.sleep
 
 
-async def concurrently(work: Callable[[Any], Awaitable[T]], arguments: Iterable[Any]) -> list[T]:
+async def concurrently[T](work: Callable[[Any], Awaitable[T]], arguments: Iterable[Any]) -> list[T]:
     """Call the function with all arguments at the same time, and return the results."""
     return await asyncio.gather(*map(work, arguments))
 
 
 @asynccontextmanager
-async def meanwhile(work: Callable[[], Awaitable[T]]) -> AsyncIterator[asyncio.Future[T]]:
+async def meanwhile[T](work: Callable[[], Awaitable[T]]) -> AsyncIterator[asyncio.Future[T]]:
     """Run the function during the block. The end of the block waits for its outcome."""
     future = asyncio.ensure_future(work())
     try:

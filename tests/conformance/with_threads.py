@@ -6,11 +6,9 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import kvorum
-
-T = TypeVar("T")
 
 IS_BLOCKING = True
 Barrier = threading.Barrier
@@ -19,19 +17,19 @@ open_store = kvorum.open_sync
 sleep = time.sleep
 
 
-def concurrently(work: Callable[[Any], T], arguments: Iterable[Any]) -> list[T]:
+def concurrently[T](work: Callable[[Any], T], arguments: Iterable[Any]) -> list[T]:
     futures = [_start(partial(work, argument)) for argument in arguments]
     return [future.result() for future in futures]
 
 
 @contextmanager
-def meanwhile(work: Callable[[], T]) -> Iterator[Future[T]]:
+def meanwhile[T](work: Callable[[], T]) -> Iterator[Future[T]]:
     future = _start(work)
     yield future
     future.result()
 
 
-def _start(work: Callable[[], T]) -> Future[T]:
+def _start[T](work: Callable[[], T]) -> Future[T]:
     """Unlike the threads of an executor, a daemon that hangs does not keep pytest from ending."""
     future: Future[T] = Future()
 

@@ -21,7 +21,7 @@ from tests.integrations import django_site
 
 django_site.configure()
 
-Reads = Callable[[], set[str]]
+type Reads = Callable[[], set[str]]
 
 session_options = pytest.mark.parametrize(
     "options", [{}, {"session_consistency": "lease"}], ids=str

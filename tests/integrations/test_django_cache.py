@@ -21,7 +21,7 @@ from kvorum.integrations.django import KvorumCache
 from kvorum.integrations.shared_store import shared_store
 from tests.integrations import django_site
 
-Call = Callable[..., Awaitable[Any]]
+type Call = Callable[..., Awaitable[Any]]
 
 django_site.configure()
 

@@ -67,7 +67,7 @@ class DjangoRequest:
         return str(self.session.session_key)
 
 
-Begin = Callable[[str], Any]
+type Begin = Callable[[str], Any]
 
 
 @pytest.fixture(params=["Flask", "Django"])

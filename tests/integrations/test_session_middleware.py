@@ -241,7 +241,7 @@ async def test_a_response_for_an_ended_session_does_not_change_the_cookie(
         assert "Set-Cookie" not in answer.headers
 
 
-Act = Callable[[RequestSession], Awaitable[object]]
+type Act = Callable[[RequestSession], Awaitable[object]]
 
 
 async def load_first(session: RequestSession) -> None:

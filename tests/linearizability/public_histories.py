@@ -27,8 +27,8 @@ from tools.linearizability.search import UNKNOWN, Operation, Unknown
 DATA = Path(__file__).parents[3] / "shared/data/linearizability"
 """The data is in a directory beside the repository."""
 
-RegisterHistory = list[Operation[RegisterRequest, RegisterResponse]]
-StringHistory = list[Operation[StringRequest, str]]
+type RegisterHistory = list[Operation[RegisterRequest, RegisterResponse]]
+type StringHistory = list[Operation[StringRequest, str]]
 
 
 def register_verdicts() -> dict[str, bool]:

@@ -22,7 +22,7 @@ from tools.linearizability.search import UNKNOWN, Operation, Outcome, Unknown, c
 
 pytestmark = pytest.mark.slow
 
-RegisterOperation = Operation[RegisterRequest, RegisterResponse]
+type RegisterOperation = Operation[RegisterRequest, RegisterResponse]
 
 
 def read(value: int | None, invoked: float, returned: float) -> RegisterOperation:

@@ -6,7 +6,7 @@ functions that every row, record or watch needs.
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -37,7 +37,6 @@ from tools.support.commands import get, indexed, put, transaction
 
 pytestmark = pytest.mark.slow
 
-T = TypeVar("T")
 
 MANY = 100
 FEW = 25
@@ -62,7 +61,7 @@ class Store:
         assert not any(reply.HasField("error") for reply in replies), replies
         return replies
 
-    async def in_small_steps(self, work: Awaitable[T]) -> T:
+    async def in_small_steps[T](self, work: Awaitable[T]) -> T:
         """Check that the work is much in total, but little in each iteration."""
         self._monkeypatch.setattr(pacing, "SLICE_SECONDS", 0.0)
         self._monkeypatch.setattr("kvorum_node.storage.engine.COUNTED_ROWS", 3)

@@ -6,16 +6,14 @@ folders. The scope "package" of pytest does not apply, because the folders have 
 
 from collections.abc import Callable
 from contextlib import ExitStack
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
-
-T = TypeVar("T")
 
 _STARTED = pytest.StashKey[dict[object, Any]]()
 
 
-def shared_by_folder(request: pytest.FixtureRequest, start: Callable[[ExitStack], T]) -> T:
+def shared_by_folder[T](request: pytest.FixtureRequest, start: Callable[[ExitStack], T]) -> T:
     """Call `start` once, and close its resources when pytest leaves the folder of the test."""
     folder = request.node.getparent(pytest.Dir)
     started = folder.stash.setdefault(_STARTED, {})

@@ -24,8 +24,8 @@ from tests.support.workers import CURRENT, Worker, worker
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
-Record = dict[str, Any]
-Client = Callable[..., Awaitable[Any]]
+type Record = dict[str, Any]
+type Client = Callable[..., Awaitable[Any]]
 
 INDEXES = {
     "seat": (["seatCode"], ["text"], True),

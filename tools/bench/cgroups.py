@@ -6,7 +6,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import Final, Literal
 
-Controller = Literal["cpu", "memory"]
+type Controller = Literal["cpu", "memory"]
 
 ROOT: Final = Path("/sys/fs/cgroup")
 PERIOD_MICROSECONDS: Final = 100_000

@@ -19,7 +19,7 @@ LOAD_RECORDS: Final = 12_800
 ETCD_MAX_OPERATIONS: Final = 128
 ETCD_LOAD_IN_FLIGHT: Final = 8
 
-Calls = dict[str, Callable[[str], object]]
+type Calls = dict[str, Callable[[str], object]]
 """The blocking calls of a client, by name. Each takes a key, and reads return the value."""
 
 

@@ -18,18 +18,17 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from itertools import count, product
 from statistics import median
-from typing import TypeAlias
 
 import grpc
 
 from kvorum.errors import KvorumError
 
-Row: TypeAlias = Mapping[str, str | int | float]
+type Row = Mapping[str, str | int | float]
 """One result. The keys name the unit, for example `p50_ms`."""
-Values: TypeAlias = Mapping[str, float]
-Results: TypeAlias = AsyncIterator[tuple[str, Values]]
+type Values = Mapping[str, float]
+type Results = AsyncIterator[tuple[str, Values]]
 """The name and the values of each case in one round of one store."""
-Round: TypeAlias = Callable[[AsyncExitStack, str], Results]
+type Round = Callable[[AsyncExitStack, str], Results]
 """Starts the store with this name, and measures it. The store ends with the stack."""
 
 ERROR_PAUSE_SECONDS = 0.01

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import kvorum
 from kvorum._base.network.channels import connect
@@ -25,10 +25,8 @@ CONNECTIONS: Final = 16
 CALL_SECONDS: Final = 20.0
 GO_NEEDS: Final = {"grpc": ["--go"], "gateway": ["--go"], "etcd": ["--go", "--etcd"]}
 
-Result = TypeVar("Result")
 
-
-async def apart(function: Callable[..., Result], *arguments: object) -> Result:
+async def apart[Result](function: Callable[..., Result], *arguments: object) -> Result:
     """Call a function in a new process."""
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
         return await asyncio.wrap_future(pool.submit(function, *arguments))

@@ -11,11 +11,8 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import Executor
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TypeVar
 
 from kvorum.errors import KvorumError
-
-Begun = TypeVar("Begun")
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +69,7 @@ class OpenLoop:
         await asyncio.to_thread(lambda: [future.result() for future in futures])
         return self._calls
 
-    async def _begin_each(self, begin: Callable[[Call], Begun]) -> list[Begun]:
+    async def _begin_each[Begun](self, begin: Callable[[Call], Begun]) -> list[Begun]:
         begun = []
         for call in self._calls:
             if (early := call.due - self._now()) > 0:

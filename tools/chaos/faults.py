@@ -54,7 +54,7 @@ class Arena:
         return chance.choice(await self.nodes.followers(chance.choice(self.groups).name))
 
 
-Strike = Callable[[Arena, Random], AbstractAsyncContextManager[str]]
+type Strike = Callable[[Arena, Random], AbstractAsyncContextManager[str]]
 
 
 @dataclass(frozen=True, slots=True)

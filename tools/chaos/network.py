@@ -22,7 +22,7 @@ class Quality:
 
 BLOCKED: Final = Quality(blocked=True)
 
-Qualities = Mapping[tuple[str, str], Quality]
+type Qualities = Mapping[tuple[str, str], Quality]
 """The quality by (sender, recipient). Missing directions have no faults."""
 
 

@@ -17,7 +17,7 @@ from tools.chaos.groups import ALL_GROUPS
 from tools.chaos.judge import Evidence, Judgement, Stall
 from tools.chaos.run import MOVES, Options, Outcome
 
-Judgements = Mapping[str, Judgement]
+type Judgements = Mapping[str, Judgement]
 """By the name of the group."""
 
 

@@ -30,7 +30,7 @@ This is a summary. For all arguments and errors, follow the link of a name to it
 """
 END: Final = "The built manual has the complete description of these names:\n\n</div>\n\n"
 
-Member = griffe.Object | griffe.Alias
+type Member = griffe.Object | griffe.Alias
 
 
 def render(page: Path, package: Member) -> str:

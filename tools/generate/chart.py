@@ -12,14 +12,14 @@ import sys
 from collections.abc import Iterator
 from itertools import takewhile
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import yaml
 
 from kvorum import limits
 from kvorum_node.config import NodeConfig
 
-Schema: TypeAlias = dict[str, Any]
+type Schema = dict[str, Any]
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 CHART: Final = ROOT / "deploy/helm/kvorum"

@@ -88,12 +88,10 @@ class Source:
                 types = [name.name for name in node.names if name.name[0].isupper()]
                 aliases = _aliases_of(str(node.module)) if types else {}
                 yield from ((name, aliases[name]) for name in types if name in aliases)
-            elif (
-                isinstance(node, ast.Assign)
-                and mentions(node.value, "Awaitable", *NAMES)
-                and not mentions(node.value, "TypeVar")
+            elif isinstance(node, ast.Assign | ast.TypeAlias) and mentions(
+                node.value, "Awaitable", *NAMES
             ):
-                yield ast.unparse(node.targets[0]), node.value
+                yield assigned_name(node), node.value
 
     def classes(self) -> dict[str, ast.ClassDef]:
         return {node.name: node for node in self.tree.body if isinstance(node, ast.ClassDef)}
@@ -107,23 +105,10 @@ class Source:
         return [name for name in dict.fromkeys(names) if not name.startswith("_")]
 
     def assigned(self) -> list[str]:
-        """The names of constants, type variables and aliases."""
-        targets = [
-            target
-            for node in self.tree.body
-            if isinstance(node, ast.Assign | ast.AnnAssign)
-            for target in (node.targets if isinstance(node, ast.Assign) else [node.target])
+        """The names of constants and aliases."""
+        return [
+            name for node in self.tree.body if (name := assigned_name(node)) not in ("", "__all__")
         ]
-        names = [target.id for target in targets if isinstance(target, ast.Name)]
-        return [name for name in names if name != "__all__"]
-
-    def type_variables(self) -> dict[str, ast.Assign]:
-        """The definitions of the type variables, which a package does not export."""
-        return {
-            ast.unparse(node.targets[0]): node
-            for node in self.tree.body
-            if isinstance(node, ast.Assign) and mentions(node.value, "TypeVar", "ParamSpec")
-        }
 
     def imports(self) -> Iterator[str]:
         """All imports, including those for type checkers only."""
@@ -160,9 +145,22 @@ def definitions(module: str, names: list[str], exported: list[str]) -> Iterator[
                 node.names = [name for name in node.names if name.name not in exported]
                 if node.names:
                     yield node
-            case ast.ClassDef(name) | ast.AsyncFunctionDef(name) | ast.Assign([ast.Name(name)]):
-                if name in names:
-                    yield node
+            case ast.ClassDef(name) | ast.AsyncFunctionDef(name) if name in names:
+                yield node
+            case ast.Assign() | ast.TypeAlias() if assigned_name(node) in names:
+                yield node
+
+
+def assigned_name(node: ast.stmt) -> str:
+    """The name that a statement gives to a constant or an alias, or else an empty string."""
+    match node:
+        case (
+            ast.Assign([ast.Name(name)])
+            | ast.AnnAssign(ast.Name(name))
+            | ast.TypeAlias(ast.Name(name))
+        ):
+            return name
+    return ""
 
 
 def methods(owner: ast.ClassDef) -> Iterator[Function]:

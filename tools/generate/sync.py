@@ -117,6 +117,9 @@ class Translation(ast.NodeTransformer):
         alternatives = ast.unparse(node.left).split(" | ")
         return node.left if ast.unparse(node.right) in alternatives else node
 
+    def visit_TypeVar(self, node: ast.TypeVar) -> ast.AST:
+        return node  # Its constraints already name the classes for threads.
+
     def visit_Await(self, node: ast.Await) -> ast.AST:
         return self._visit(node.value)
 
@@ -223,9 +226,12 @@ def module_text(title: str, source: Source, header: Iterable[str], body: Iterabl
     )
 
 
-def class_definition(name: str, bases: Iterable[str], body: list[ast.stmt]) -> ast.ClassDef:
+def class_definition(
+    name: str, owner: ast.ClassDef, bases: Iterable[str], body: list[ast.stmt]
+) -> ast.ClassDef:
+    """Return a class with the type parameters of the asynchronous class `owner`."""
     parsed = [ast.parse(base, mode="eval").body for base in bases]
-    return ast.ClassDef(name, parsed, keywords=[], body=body, decorator_list=[])
+    return ast.ClassDef(name, parsed, body=body, type_params=owner.type_params)
 
 
 # The store
@@ -257,10 +263,7 @@ def store_module(asynchronous: str, generated: str) -> str:
         for imported, home in {**BLOCKING_IMPORTS, name: module}.items()
         if imported != generated
     ]
-    body = [
-        *(node for node in source.tree.body if mentions(node, "TypeVar")),
-        class_definition(generated, bases, members),
-    ]
+    body = [class_definition(generated, owner, bases, members)]
     return module_text(f"`{module}` for threads.", source, header, body)
 
 
@@ -301,13 +304,8 @@ def pattern_module(source: Source, exported: list[str]) -> str:
         for node in source.classes().values()
         if node.name in converted
     ] + [pattern_function(node) for node in source.functions() if node.name in converted]
-    variables = source.type_variables()
-    shared = {*source.classes(), *source.assigned()} - converted - set(variables)
-    used = [
-        node for variable, node in variables.items() if any(mentions(one, variable) for one in body)
-    ]
+    shared = {*source.classes(), *source.assigned()} - converted
     header = [
-        "from __future__ import annotations",
         "from typing import Any",
         *(f"from {module} import {name}" for name, module in SYNC_CLASSES.items()),
         "from kvorum import toolkit",
@@ -316,7 +314,7 @@ def pattern_module(source: Source, exported: list[str]) -> str:
         *(f"from {source.name} import {shared_name}" for shared_name in sorted(shared)),
     ]
     exports = ast.parse(f"__all__ = {sorted(exported)!r}").body
-    return module_text(f"`{source.name}` for threads.", source, header, [*exports, *used, *body])
+    return module_text(f"`{source.name}` for threads.", source, header, [*exports, *body])
 
 
 def find_converted(source: Source, exported: Iterable[str]) -> set[str]:
@@ -367,7 +365,8 @@ def pattern_class(owner: ast.ClassDef, converted: set[str], given: set[str]) -> 
             options = LOADING.get(f"{owner.name}.{method.name}", "")
             loading = ast.parse(f"threads.load(self._kv, self._inner{options})").body[0]
             method.body.insert(len(docstring(method)), loading)
-    return class_definition(owner.name, map(ast.unparse, owner.bases), docstring(owner) + body)
+    bases = map(ast.unparse, owner.bases)
+    return class_definition(owner.name, owner, bases, docstring(owner) + body)
 
 
 def given_constructor(owner: ast.ClassDef) -> ast.stmt:
@@ -427,9 +426,9 @@ def pattern_constructor(owner: ast.ClassDef, method: Function) -> str:
 
 
 def inner_type(owner: ast.ClassDef) -> str:
-    """Return the asynchronous class, with its type variable if it has one."""
-    variables = [ast.unparse(base.slice) for base in owner.bases if isinstance(base, ast.Subscript)]
-    return f"asynchronous.{owner.name}" + (f"[{variables[0]}]" if variables else "")
+    """Return the asynchronous class, with its type parameters if it has any."""
+    variables = ", ".join(one.name for one in owner.type_params)
+    return f"asynchronous.{owner.name}" + (f"[{variables}]" if variables else "")
 
 
 def pattern_function(function: Function) -> ast.stmt:

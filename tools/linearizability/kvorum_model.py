@@ -26,7 +26,7 @@ from typing import Final, NamedTuple, assert_never
 
 from tools.linearizability.search import UNKNOWN, Model, Operation, Unknown
 
-Value = str | int
+type Value = str | int
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +77,7 @@ class Add:
         return f"add {self.key} {self.amount}"
 
 
-Step = Get | Put | Delete | Add
+type Step = Get | Put | Delete | Add
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +106,7 @@ class Seen(NamedTuple):
         return f"{self.value}@{self.revision} v{self.version}"
 
 
-Result = Seen | bool | int | None
+type Result = Seen | bool | int | None
 """The record or None for a get, whether the key existed for a delete, the sum for an add."""
 
 
@@ -133,7 +133,7 @@ class Refused:
 
 
 Response = Committed | Refused
-KvorumOperation = Operation[Transaction, Response]
+type KvorumOperation = Operation[Transaction, Response]
 
 UNSEEN: Final = "(a value that nobody has read)"
 

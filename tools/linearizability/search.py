@@ -32,11 +32,7 @@ from collections import deque
 from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum
-from typing import Final, Generic, NamedTuple, TypeVar
-
-RequestT = TypeVar("RequestT", bound=Hashable)
-ResponseT = TypeVar("ResponseT")
-StateT = TypeVar("StateT", bound=Hashable)
+from typing import Final, NamedTuple
 
 MAX_STEPS: Final = 2_000_000
 """The default limit for the steps of the model, for each set of keys. They take some seconds."""
@@ -55,7 +51,7 @@ UNKNOWN: Final = Unknown.UNKNOWN
 
 
 @dataclass(frozen=True, slots=True)
-class Operation(Generic[RequestT, ResponseT]):
+class Operation[RequestT: Hashable, ResponseT]:
     """The request and the response of a client. All times are from one clock, in any unit."""
 
     client: str
@@ -71,7 +67,7 @@ class Operation(Generic[RequestT, ResponseT]):
         return f"{times} {self.client}: {self.request} -> {answer}"
 
 
-class Model(ABC, Generic[RequestT, ResponseT, StateT]):
+class Model[RequestT: Hashable, ResponseT, StateT: Hashable](ABC):
     """The results of operations that run one after the other. Without side effects; states are
     immutable."""
 
@@ -131,7 +127,7 @@ class Verdict:
     """A text for people. Empty if the outcome is LINEARIZABLE."""
 
 
-def check(
+def check[RequestT: Hashable, ResponseT, StateT: Hashable](
     history: Iterable[Operation[RequestT, ResponseT]],
     model: Model[RequestT, ResponseT, StateT],
     *,
@@ -163,7 +159,7 @@ def check(
     return Verdict(outcome, len(constraining), len(partitions), steps, undecided)
 
 
-def _partition(
+def _partition[RequestT: Hashable, ResponseT, StateT: Hashable](
     operations: Iterable[Operation[RequestT, ResponseT]],
     model: Model[RequestT, ResponseT, StateT],
 ) -> list[list[Operation[RequestT, ResponseT]]]:
@@ -189,7 +185,7 @@ def _partition(
     return list(groups.values())
 
 
-class _Place(NamedTuple, Generic[StateT]):
+class _Place[StateT: Hashable](NamedTuple):
     """The position of a branch of the search."""
 
     first: int
@@ -209,7 +205,7 @@ class _StepsSpentError(Exception):
     """The search has reached the limit for its steps."""
 
 
-class _Search(Generic[RequestT, ResponseT, StateT]):
+class _Search[RequestT: Hashable, ResponseT, StateT: Hashable]:
     """The search through one partition."""
 
     def __init__(
@@ -358,7 +354,9 @@ class _Search(Generic[RequestT, ResponseT, StateT]):
         yield self.known[(mask_before ^ mask_after).bit_length() - 1]
 
 
-def _linearize(place: _Place[StateT], number: int, state: StateT) -> _Place[StateT]:
+def _linearize[StateT: Hashable](
+    place: _Place[StateT], number: int, state: StateT
+) -> _Place[StateT]:
     first, window = place.first, place.window | 1 << number - place.first
     if number == first:
         done = (~window & window + 1).bit_length() - 1  # how many low bits are 1

@@ -18,7 +18,7 @@ PUT: Final = "put"
 DELETE: Final = "delete"
 EXPIRE: Final = "expire"
 
-Entries = tuple[tuple[str, bytes, bool], ...]
+type Entries = tuple[tuple[str, bytes, bool], ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +53,7 @@ class Cell:
         )
 
 
-Cells = dict[bytes, Cell]
+type Cells = dict[bytes, Cell]
 
 
 @dataclass(frozen=True, slots=True)

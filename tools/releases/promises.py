@@ -14,7 +14,7 @@ from typing import Final
 MARK: Final = "  # step: "
 MIN_QUOTED_WORDS: Final = 3
 
-Promises = Mapping[str, str | None]
+type Promises = Mapping[str, str | None]
 """Each line, with the quoted step if it is broken on purpose."""
 
 

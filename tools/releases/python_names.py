@@ -166,6 +166,7 @@ def _defined(statements: Iterable[ast.stmt]) -> Iterator[str]:
                 | ast.AsyncFunctionDef(name)
                 | ast.ClassDef(name)
                 | ast.AnnAssign(ast.Name(name))
+                | ast.TypeAlias(ast.Name(name))
             ):
                 yield name
             case ast.Assign(targets):

@@ -42,7 +42,7 @@ HAS_NAMESPACES: Final = hasattr(KV, "namespace")
 HAS_EVICTION: Final = HAS_NAMESPACES and hasattr(kvorum.NamespaceInfo, "evict")
 HAS_STREAMS: Final = hasattr(patterns, "Stream")
 
-Description = dict[str, Any]
+type Description = dict[str, Any]
 
 
 def members(kv: KV) -> Any:

@@ -20,7 +20,7 @@ from tools.sim.world.network import Link, Network
 from tools.sim.world.scheduler import Scheduler
 from tools.sim.world.streams import Streams
 
-End = Callable[[], None]
+type End = Callable[[], None]
 
 NEEDLESS_SNAPSHOT_CHANCE: Final = 0.3
 """The probability that a delay of messages begins with snapshots that no follower needs."""

@@ -5,8 +5,6 @@ LIVELY_TICKS, each group must elect a leader, commit a write, and have the same 
 its members. Then every watcher must receive all changes.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import TYPE_CHECKING
 

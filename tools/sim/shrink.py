@@ -11,7 +11,7 @@ from dataclasses import replace
 from tools.sim.plan import Plan
 from tools.sim.simulation import Simulation, Violation
 
-Stop = Callable[[], bool]
+type Stop = Callable[[], bool]
 
 
 def failure_of(plan: Plan) -> tuple[Violation | None, frozenset[int]]:

@@ -58,7 +58,7 @@ RECENT = 60
 """The number of events in the message of a violation."""
 
 
-Event = tuple[int, int, tuple[object, ...]]
+type Event = tuple[int, int, tuple[object, ...]]
 """The number of the event, its time, and its description."""
 
 

@@ -14,7 +14,7 @@ from kvorum._base.security.connection import Security
 
 CHUNK_BYTES: Final = 64 * 1024
 
-Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+type Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 @contextmanager

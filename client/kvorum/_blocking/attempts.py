@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, NoReturn
 from kvorum._base.threads.transaction_guard import Body
 from kvorum._blocking.generated.transaction import SyncTransaction
 from kvorum._blocking.wrapper import Blocking
-from kvorum._calls.transaction import Attempts, T, no_loop
+from kvorum._calls.transaction import Attempts, no_loop
 from kvorum.errors import InvalidArgument
 
 
@@ -15,7 +15,7 @@ class SyncAttempts(Blocking):
 
     _inner: Attempts
 
-    def run(self, work: Callable[[SyncTransaction], T]) -> T:
+    def run[T](self, work: Callable[[SyncTransaction], T]) -> T:
         """Like `Attempts.run`."""
         inner = self._inner
         loop, open_with, scope = inner._loop, inner._transaction, inner._scope  # noqa: SLF001 - of its twin

@@ -1,17 +1,15 @@
 """The base of the generated classes."""
 
 from collections.abc import AsyncIterator, Coroutine, Iterator
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from kvorum.entry import Entry, Page
-
-T = TypeVar("T")
 
 
 class Run(Protocol):
     """Runs a coroutine for a thread, and returns its result."""
 
-    def __call__(self, coroutine: Coroutine[Any, Any, T], /) -> T: ...
+    def __call__[T](self, coroutine: Coroutine[Any, Any, T], /) -> T: ...
 
 
 class Blocking:
@@ -24,7 +22,7 @@ class Blocking:
         self._run_here = run_here or run
 
 
-def items(run: Run, source: AsyncIterator[T]) -> Iterator[T]:
+def items[T](run: Run, source: AsyncIterator[T]) -> Iterator[T]:
     """Iterate over items that are read in the event loop, and are not None.
 
     If the caller stops early, nothing refers to `source` any more, and the event loop closes it.
@@ -37,7 +35,7 @@ def items(run: Run, source: AsyncIterator[T]) -> Iterator[T]:
         yield item
 
 
-def entries(run: Run, pages: AsyncIterator[Page[T]]) -> Iterator[Entry[T]]:
+def entries[T](run: Run, pages: AsyncIterator[Page[T]]) -> Iterator[Entry[T]]:
     """Iterate by pages, because a round trip to the event loop for each entry would be slow."""
     for page in items(run, pages):
         yield from page.entries

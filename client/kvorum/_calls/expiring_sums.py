@@ -11,7 +11,7 @@ from kvorum.errors import KvorumError, OutOfBounds
 from kvorumpb.v1.command_pb2 import Operation, TransactionResult
 from kvorumpb.v1.kv_pb2 import Call
 
-Send = Callable[[Call], Awaitable[TransactionResult]]
+type Send = Callable[[Call], Awaitable[TransactionResult]]
 
 
 async def commit_with_ttls(

@@ -21,7 +21,7 @@ from kvorum.errors import InvalidArgument
 from kvorumpb.v1.command_pb2 import Operation, Transaction, TransactionResult
 from kvorumpb.v1.kv_pb2 import Call
 
-Begun = tuple[Coroutine[Any, Any, None], ...]
+type Begun = tuple[Coroutine[Any, Any, None], ...]
 """The calls that will add a put to a transaction, but must first read the catalog."""
 
 

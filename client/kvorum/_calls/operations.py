@@ -43,7 +43,7 @@ from kvorum.model import LeaseOrId, RateLimit, RateLimitResult, RateLimitState, 
 from kvorumpb.v1 import command_pb2 as pb
 from kvorumpb.v1.kv_pb2 import Call, PutRequest
 
-StreamStatus = Literal["writing", "ended"]
+type StreamStatus = Literal["writing", "ended"]
 
 _ALGORITHMS: Final = {
     "sliding_log": pb.RateLimit.SLIDING_LOG,

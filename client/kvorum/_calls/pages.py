@@ -10,7 +10,7 @@ import asyncio
 import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from types import EllipsisType
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from kvorum import limits
 from kvorum._base.protocol.merged_list import NO_REVISION
@@ -22,9 +22,6 @@ from kvorum.codecs import Key
 from kvorum.entry import UpTo
 from kvorum.errors import Compacted, FutureRevision, LimitExceeded
 from kvorumpb.v1.kv_pb2 import Call, ListRequest, ListResponse, Reply
-
-P = TypeVar("P", bound=Any)
-"""A page: it has a `cursor`."""
 
 ALL: Final = sys.maxsize
 """The limit of a list that has none."""
@@ -163,7 +160,9 @@ def too_large(fitting: int) -> LimitExceeded:
     )
 
 
-async def pages_ahead(read: Callable[[str | None], Coroutine[Any, Any, P]]) -> AsyncGenerator[P]:
+async def pages_ahead[P: Any](
+    read: Callable[[str | None], Coroutine[Any, Any, P]],
+) -> AsyncGenerator[P]:
     """Read all pages of a list. Each page is requested while the caller uses the previous one."""
     page = await read(None)
     while page.cursor is not None:

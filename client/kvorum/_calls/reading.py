@@ -3,7 +3,7 @@
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable
 from contextlib import aclosing
 from types import EllipsisType
-from typing import Any, Literal, NoReturn, TypeVar, Unpack, overload
+from typing import Any, Literal, NoReturn, Unpack, overload
 
 from kvorum import limits
 from kvorum._base.protocol.declined import DECLINED, Declined
@@ -45,9 +45,6 @@ from kvorum.model import Touches
 from kvorum.watching import Watch
 from kvorumpb.v1.kv_pb2 import Call, ListResponse, Reply
 from kvorumpb.v1.watch_pb2 import BeginWatch
-
-T = TypeVar("T")
-D = TypeVar("D")
 
 
 class Reader:
@@ -92,7 +89,7 @@ class Reader:
     ) -> Entry[bytes] | None: ...
 
     @overload
-    async def get(
+    async def get[T](
         self, key: Key, *, type: Typed[T], **options: Unpack[GetOptions]
     ) -> Entry[T] | None: ...
 
@@ -156,7 +153,7 @@ class Reader:
     ) -> str | None: ...
 
     @overload
-    async def get_value(
+    async def get_value[D](
         self, key: Key, default: D, *, type: Literal["text"], **options: Unpack[GetOptions]
     ) -> str | D: ...
 
@@ -166,17 +163,17 @@ class Reader:
     ) -> bytes | None: ...
 
     @overload
-    async def get_value(
+    async def get_value[D](
         self, key: Key, default: D, *, type: Literal["bytes"], **options: Unpack[GetOptions]
     ) -> bytes | D: ...
 
     @overload
-    async def get_value(
+    async def get_value[T](
         self, key: Key, *, type: Typed[T], **options: Unpack[GetOptions]
     ) -> T | None: ...
 
     @overload
-    async def get_value(
+    async def get_value[D, T](
         self, key: Key, default: D, *, type: Typed[T], **options: Unpack[GetOptions]
     ) -> T | D: ...
 
@@ -249,7 +246,7 @@ class Reader:
     ) -> Page[bytes]: ...
 
     @overload
-    async def list(
+    async def list[T](
         self,
         prefix: Key = "",
         *,
@@ -389,7 +386,7 @@ class Reader:
     ) -> AsyncIterator[Entry[bytes]]: ...
 
     @overload
-    def scan(
+    def scan[T](
         self,
         prefix: Key = "",
         *,
@@ -513,7 +510,7 @@ class Reader:
     ) -> Watch[bytes]: ...
 
     @overload
-    def watch(
+    def watch[T](
         self, prefix: Key = "", *, type: Typed[T], **options: Unpack[WatchOptions]
     ) -> Watch[T]: ...
 

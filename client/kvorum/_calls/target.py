@@ -70,7 +70,7 @@ class Cluster:
         return f"kvorum://{','.join(self.addresses)}{path}"
 
 
-Target = Memory | Directory | Cluster
+type Target = Memory | Directory | Cluster
 
 
 def parse_target(target: str | os.PathLike[str]) -> Target:

@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Hashable, Iterable
 from types import EllipsisType
-from typing import TYPE_CHECKING, Any, Literal, NoReturn, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Literal, NoReturn, Unpack, overload
 
 from kvorum._base.threads.transaction_guard import Body, wait_for_bodies
 from kvorum._calls import operations
@@ -17,8 +17,6 @@ from kvorum.entry import Entry, IndexEntry, Page
 from kvorum.errors import InvalidArgument
 from kvorum.model import LeaseOrId, RateLimit
 from kvorumpb.v1.command_pb2 import Operation, Record
-
-T = TypeVar("T")
 
 
 class Transaction:
@@ -45,7 +43,7 @@ class Transaction:
     async def get(self, key: Key, *, type: Literal["bytes"]) -> Entry[bytes] | None: ...
 
     @overload
-    async def get(self, key: Key, *, type: Typed[T]) -> Entry[T] | None: ...
+    async def get[T](self, key: Key, *, type: Typed[T]) -> Entry[T] | None: ...
 
     @overload
     async def get(self, key: Key, *, type: ValueType | None = None) -> Entry[Any] | None: ...
@@ -72,7 +70,7 @@ class Transaction:
     ) -> Page[bytes]: ...
 
     @overload
-    async def list(
+    async def list[T](
         self, prefix: Key = "", *, type: Typed[T], **options: Unpack[RangeOptions]
     ) -> Page[T]: ...
 
@@ -219,7 +217,7 @@ class Attempts:
         self._scope = body or object()
         self._default_codec = default_codec
 
-    async def run(self, work: Callable[[Transaction], Awaitable[T]]) -> T:
+    async def run[T](self, work: Callable[[Transaction], Awaitable[T]]) -> T:
         """Run a function with a `Transaction` until it is committed, and return its result.
 
         The function can run several times, so it should have no other side effects.

@@ -10,7 +10,7 @@ from kvorumpb.v1.kv_pb2 import Call, Reply
 from kvorumpb.v1.namespace_pb2 import GroupInfo
 from kvorumpb.v1.watch_pb2 import BeginWatch, Changes, Progress
 
-Wait = Callable[[Coroutine[Any, Any, Reply]], Reply]
+type Wait = Callable[[Coroutine[Any, Any, Reply]], Reply]
 """Blocks the calling thread until the coroutine has run in the event loop of the backend."""
 
 

@@ -49,7 +49,7 @@ SUSPECT_SECONDS: Final = 1.0
 _POLL_SECONDS: Final = 0.005
 """Calls poll for the end of a probe, because they can be in other event loops."""
 
-Start = Callable[[Callable[[], Coroutine[Any, Any, None]]], asyncio.Task[None] | None]
+type Start = Callable[[Callable[[], Coroutine[Any, Any, None]]], asyncio.Task[None] | None]
 """Starts a probe, and returns its task if the program can cancel it. It may raise `Closed`."""
 
 _probes: Final[set[asyncio.Task[None]]] = set()

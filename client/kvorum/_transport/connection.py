@@ -20,7 +20,7 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import closing, suppress
 from contextvars import Context
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 from weakref import finalize
 
 from kvorum._base.platform import forks
@@ -41,9 +41,7 @@ from kvorum._transport.resolver import Resolver
 from kvorum.errors import Closed, KvorumError
 from kvorumpb.v1.kv_pb2 import Call, Reply
 
-T = TypeVar("T")
-
-Opener = Callable[[], Coroutine[Any, Any, RootBackend]]
+type Opener = Callable[[], Coroutine[Any, Any, RootBackend]]
 
 # Without this, Python writes warnings to stderr if the program does not configure logging.
 # Patterns and integrations have no such handler, because they warn of errors that no call raises.
@@ -165,7 +163,7 @@ class Connection:
                 return reply
         return await self.run(backend.call(call, timeout_seconds=timeout_seconds))
 
-    async def run(self, work: Coroutine[Any, Any, T]) -> T:
+    async def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine in the event loop of the backend, from any thread."""
         thread = self._thread
         if thread is None or thread.is_current:

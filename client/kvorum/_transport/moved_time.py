@@ -10,7 +10,7 @@ from kvorum._base.platform.system import steady_ns
 
 _ZERO: Final = timedelta()
 
-Listener = Callable[[], asyncio.Task[None] | None]
+type Listener = Callable[[], asyncio.Task[None] | None]
 """A bound method. It may return a task, for which `advance` waits."""
 
 

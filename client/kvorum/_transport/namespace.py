@@ -20,7 +20,7 @@ import re
 from collections import deque
 from collections.abc import Awaitable, Callable, Hashable
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final
 from weakref import WeakSet, finalize
 
 from kvorum._base.platform import forks
@@ -42,9 +42,7 @@ from kvorumpb.v1.command_pb2 import Record
 from kvorumpb.v1.kv_pb2 import Call, Reply
 from kvorumpb.v1.watch_pb2 import BeginWatch, Changes, Progress
 
-T = TypeVar("T")
-
-Recorder = Callable[[Call, str, Awaitable[Reply]], Awaitable[Reply]]
+type Recorder = Callable[[Call, str, Awaitable[Reply]], Awaitable[Reply]]
 """Gets a call and the name of its namespace, and awaits its reply."""
 
 
@@ -203,7 +201,7 @@ class NamespaceBackend(Backend):
 
         return await self._find_and_use(send, timeout_seconds)
 
-    async def _find_and_use(
+    async def _find_and_use[T](
         self, work: Callable[[_Destination, float], Awaitable[T]], timeout_seconds: float
     ) -> T:
         """Resolve the name, and run `work`. Repeat both if the resolver had a dropped namespace."""
@@ -222,7 +220,7 @@ class NamespaceBackend(Backend):
                 raise
         return await self._use(await self._find(remaining(), again=True), work, remaining())
 
-    async def _use(
+    async def _use[T](
         self,
         destination: _Destination,
         work: Callable[[_Destination, float], Awaitable[T]],
@@ -377,7 +375,7 @@ class _NamespaceFeed(Feed):
             self._position = max(received.revision, self._position)
             self._received.append(received)
 
-    async def _run(self, work: Callable[[Feed], Awaitable[T]]) -> T:
+    async def _run[T](self, work: Callable[[Feed], Awaitable[T]]) -> T:
         """Begin the watch if necessary, and then do the work in the event loop of the backend."""
         if self._failure is not None:
             raise self._failure.with_traceback(None)
@@ -407,7 +405,7 @@ class _NamespaceFeed(Feed):
             self._finalizer.atexit = False
         self._position = max(await self._feed.begin(), self._position)
 
-    async def _continue(self, work: Callable[[Feed], Awaitable[T]]) -> T:
+    async def _continue[T](self, work: Callable[[Feed], Awaitable[T]]) -> T:
         feed, destination = self._feed, self._destination
         assert feed is not None and destination is not None  # noqa: S101, PT018 - the watch has begun
         try:

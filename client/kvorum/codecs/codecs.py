@@ -8,7 +8,7 @@ from functools import cache, lru_cache
 from inspect import isawaitable
 from itertools import repeat
 from types import UnionType
-from typing import Any, Final, Generic, Literal, NoReturn, Protocol, TypeAlias, TypeVar, get_origin
+from typing import Any, Final, Literal, NoReturn, Protocol, get_origin
 
 from kvorum import limits
 from kvorum.codecs.annotations import resolved
@@ -25,13 +25,9 @@ from kvorum.errors import DecodeError, InvalidArgument, LimitExceeded, how_to_in
 from kvorumpb.v1 import command_pb2 as pb
 from kvorumpb.v1.kv_pb2 import ListResponse
 
-T = TypeVar("T")
-A = TypeVar("A")
-B = TypeVar("B")
-
 
 @dataclass(frozen=True)  # no slots: Codec[User](...) would fail with them
-class Codec(Generic[T]):
+class Codec[T]:
     """Functions that encode and decode a type, for types without a built-in encoding.
 
         zipped = Codec("zipped", zlib.compress, zlib.decompress)
@@ -54,7 +50,7 @@ class Codec(Generic[T]):
 
 
 @dataclass(frozen=True, kw_only=True)
-class ModelCodec(Codec[T]):
+class ModelCodec[T](Codec[T]):
     """What `codec_of` returns for the class of a model, and for a dataclass."""
 
     model: type[T]
@@ -89,12 +85,10 @@ _ERRORS: Final = (
 _MODULES_OF_TYPES: Final = ("datetime", "decimal", "ipaddress", "pathlib", "uuid")
 
 
-ValueType: TypeAlias = (
-    Literal["json", "text", "bytes", "msgpack"] | type[Any] | UnionType | Codec[Any]
-)
+type ValueType = Literal["json", "text", "bytes", "msgpack"] | type[Any] | UnionType | Codec[Any]
 """How a value is encoded and decoded."""
 
-Typed: TypeAlias = type[T] | Codec[T]
+type Typed[T] = type[T] | Codec[T]
 """A value type from which a type checker can infer the type of the decoded value."""
 
 Key = str | bytes
@@ -217,7 +211,7 @@ def encode_value(value: Any, codec: Codec[Any], key: Key) -> bytes:
     raise InvalidArgument(f"the value for {key!r} is not valid as {codec.name}: {reason}")
 
 
-def decode_value(data: bytes, codec: Codec[T], key: str) -> T:
+def decode_value[T](data: bytes, codec: Codec[T], key: str) -> T:
     """Return the value of these bytes. Raises `DecodeError`, with the key."""
     try:
         return codec.decode(data)
@@ -310,7 +304,7 @@ def _reason(error: Exception) -> str:
     return str(error) if isinstance(error, InvalidValue) else error.__class__.__name__
 
 
-def _keep_messages(work: Callable[[A], B]) -> Callable[[A], B]:
+def _keep_messages[A, B](work: Callable[[A], B]) -> Callable[[A], B]:
     """Keep the error messages of built-in codecs: json, msgpack and str do not show values."""
 
     def working(given: A) -> B:
@@ -463,7 +457,7 @@ def _codec_of_annotation(annotation: Any, _text: str) -> Codec[Any]:
     return Codec(name_of(annotation), encode, model.from_json, _ERRORS)
 
 
-def _for_argument(build: Callable[[Any], T], value_type: object) -> T:
+def _for_argument[T](build: Callable[[Any], T], value_type: object) -> T:
     try:
         return build(value_type)
     except InvalidValue as error:

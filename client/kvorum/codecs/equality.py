@@ -15,9 +15,9 @@ from datetime import datetime, timezone
 from enum import Enum
 from functools import lru_cache
 from itertools import count, repeat
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
-Place: TypeAlias = "tuple[Place, type, object] | None"
+type Place = tuple[Place, type, object] | None
 """A part of a value: the place and the class of its container, and its field, key or index. The
 items of a list have None, and the keys of a dict `...`. The whole value is at None."""
 

@@ -15,8 +15,6 @@ Rules of this module:
 - `clear` deletes only the keys with the prefix, because the store may contain other data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pickle
@@ -26,10 +24,11 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator,
 from contextlib import contextmanager, suppress
 from functools import partial
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from kvorum import keys, limits
+from kvorum._base.security import TLS, TokenSource
 from kvorum.codecs import encode_key
 from kvorum.durations import Duration, refuse_unix_time, to_seconds
 from kvorum.entry import Entry
@@ -53,15 +52,7 @@ from kvorum.toolkit import (
 )
 from kvorum.toolkit._inner import stay_alone
 from kvorum.toolkit._transactions import open_bodies
-from kvorum.transaction import outside_transaction
-
-if TYPE_CHECKING:
-    from kvorum._base.security import TLS
-    from kvorum._base.security.connection import TokenSource
-    from kvorum.transaction import SyncTransaction
-
-T = TypeVar("T")
-D = TypeVar("D")
+from kvorum.transaction import SyncTransaction, outside_transaction
 
 DEFAULT_CALL_SECONDS: Final = FAILOVER_SECONDS
 BATCH_KEYS: Final = 1_000
@@ -517,7 +508,7 @@ class CacheStore:
         # 0xff is no part of encoded text, so no other key equals the hash.
         return self._prefix + b"\xff" + sha256(encoded).hexdigest().encode("ascii")
 
-    def _each(
+    def _each[T](
         self, call: Callable[[KV, bytes], Awaitable[T]], names: Iterable[str]
     ) -> dict[str, T]:
         """Make a call for each key. The result lacks the keys whose errors were ignored."""
@@ -550,14 +541,16 @@ class CacheStore:
             parts[partition_of(self._key(name), partitions)].append(name)
         return parts.values()
 
-    def _run_for(self, key: str, work: Callable[[SyncKV], T], otherwise: D) -> T | D:
+    def _run_for[T, D](self, key: str, work: Callable[[SyncKV], T], otherwise: D) -> T | D:
         """Like `_run`, for work that reads or writes this key."""
         if self._near_options is None:
             return self._run(work, otherwise, [key])
         with self._forgetting([key]):
             return self._run(work, otherwise, [key])
 
-    def _run(self, work: Callable[[SyncKV], T], otherwise: D, names: list[str] | None) -> T | D:
+    def _run[T, D](
+        self, work: Callable[[SyncKV], T], otherwise: D, names: list[str] | None
+    ) -> T | D:
         """Do work on these keys, or on all. Return `otherwise` if an error is ignored."""
         if open_bodies.get():  # Nobody expects a commit to check a cache, or Django's lazy session.
             with outside_transaction():
@@ -572,7 +565,7 @@ class CacheStore:
             return self._run_guarded(work, names)
         return otherwise
 
-    def _run_guarded(self, work: Callable[[SyncKV], T], names: list[str] | None) -> T:
+    def _run_guarded[T](self, work: Callable[[SyncKV], T], names: list[str] | None) -> T:
         store, used = self._store(), None if names is None else map(self._key, names)
         with guard_sync(store, self._timeout, used=used):
             if self._sizes is not None:

@@ -15,7 +15,7 @@ from kvorum.sync import SyncKV
 from kvorum.toolkit._inner import stay_alone
 from kvorum.units import parse_size
 
-Place = tuple[object, str]
+type Place = tuple[object, str]
 """Identifies the namespace of a cache. It is equal for caches that share a namespace."""
 
 _sizes: dict[Place, set[int]] = {}

@@ -24,8 +24,6 @@ the number of processes. Times come from the store; the clock of this process on
 them for `limits`, which expects Unix time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os
@@ -35,9 +33,10 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, suppress
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final
 
 from kvorum import keys
+from kvorum._base.security import TLS, TokenSource
 from kvorum.codecs import encode_key
 from kvorum.entry import Page
 from kvorum.errors import Conflict, InvalidArgument, KvorumError, OutOfBounds, QuotaExceeded
@@ -71,11 +70,6 @@ try:
 except ImportError as error:
     raise missing("limits", error) from error
 
-if TYPE_CHECKING:
-    from kvorum._base.security import TLS
-    from kvorum._base.security.connection import TokenSource
-
-T = TypeVar("T")
 
 DEFAULT_TIMEOUT_SECONDS: Final = FAILOVER_SECONDS
 """How long a request waits for each answer of the store."""
@@ -392,7 +386,7 @@ class _Options(ABC):
         return self._run(self._windows.clear_sliding_window, None, key)
 
     @abstractmethod
-    def _run(self, work: Callable[..., Awaitable[T]], default: T | None, *arguments: Any) -> Any:
+    def _run[T](self, work: Callable[..., Awaitable[T]], default: T | None, *arguments: Any) -> Any:
         """Call `work` with the store and the arguments, of which the first is the key.
 
         If an error is ignored, return the default.
@@ -440,7 +434,7 @@ class KvorumStorage(
         except KvorumError:
             return False
 
-    def _run(self, work: Callable[..., Awaitable[T]], default: T | None, *arguments: Any) -> Any:
+    def _run[T](self, work: Callable[..., Awaitable[T]], default: T | None, *arguments: Any) -> Any:
         with ignoring(self._outage):
             store = self._store()
             with self._windows.guard(store, *arguments[:1]):
@@ -465,7 +459,7 @@ class AsyncKvorumStorage(
         except KvorumError:
             return False
 
-    async def _run(
+    async def _run[T](
         self, work: Callable[..., Awaitable[T]], default: T | None, *arguments: Any
     ) -> Any:
         with ignoring(self._outage):

@@ -14,7 +14,7 @@ results and errors into the terms of OpenFeature.
 import asyncio
 import math
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 from kvorum.errors import (
     Closed,
@@ -37,8 +37,7 @@ try:
 except ImportError as error:
     raise missing("openfeature", error) from error
 
-T = TypeVar("T")
-Structure = Sequence[FlagValueType] | Mapping[str, FlagValueType]
+type Structure = Sequence[FlagValueType] | Mapping[str, FlagValueType]
 
 _LOOK_SECONDS: Final = 1.0
 """How often the provider checks whether the flags have become stale."""
@@ -163,7 +162,7 @@ class KvorumProvider(AbstractProvider):
         self._has_refused = False
         self.emit_provider_ready(ProviderEventDetails())
 
-    def _resolve(
+    def _resolve[T](
         self, name: str, default: T, evaluation_context: EvaluationContext | None
     ) -> FlagResolutionDetails[T]:
         evaluation_context = evaluation_context or EvaluationContext()

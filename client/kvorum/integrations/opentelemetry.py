@@ -42,7 +42,7 @@ try:
 except ImportError as error:
     raise missing("opentelemetry", error) from error
 
-Attributes = dict[str, Any]
+type Attributes = dict[str, Any]
 
 MAX_RECORDED_KEYS: Final = 16
 """The maximum for one call."""

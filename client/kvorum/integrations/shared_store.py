@@ -11,27 +11,22 @@ A forked process can go on using a shared store, like every store of `kvorum.ope
 `shared_store` for each operation, because `close_shared_stores` ends the earlier results.
 """
 
-from __future__ import annotations
-
 import os
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import kvorum
+from kvorum._base.security import TLS, TokenSource
 from kvorum.durations import Duration
 from kvorum.limits import DEFAULT_TIMEOUT_SECONDS
 from kvorum.sync import SyncKV
 from kvorum.toolkit import Mutex
 from kvorum.toolkit._inner import Cluster, Directory, Memory, parse_target, split_namespace
 
-if TYPE_CHECKING:
-    from kvorum._base.security import TLS
-    from kvorum._base.security.connection import TokenSource
-
 DEFAULT_HISTORY_SECONDS: Final = 1
 """Caches and rate limits do not read old revisions, and overwrite the same keys all the time."""
 
-_Identity = tuple[object, ...]
+type _Identity = tuple[object, ...]
 
 _opening: Final = Mutex()
 _stores: dict[_Identity, SyncKV] = {}

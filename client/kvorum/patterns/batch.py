@@ -23,7 +23,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final, Generic, Literal, Self, TypeVar, cast, overload
+from typing import Any, Final, Literal, Self, cast, overload
 
 from kvorum import limits
 from kvorum.atomic import Atomic
@@ -52,9 +52,6 @@ from kvorum.toolkit import (
 )
 from kvorum.toolkit._transactions import refuse_in_transaction
 
-T = TypeVar("T")
-R = TypeVar("R")
-
 CHUNK_ITEMS: Final = 512
 """The maximum number of items in a chunk. It is small enough that the store remembers the result of
 a chunk for a retry (MAX_REMEMBERED_RESULT_BYTES)."""
@@ -80,13 +77,13 @@ class Put:
     index_entries: tuple[IndexEntry, ...] | None = None
 
 
-Item = tuple[Key, Any] | Put
+type Item = tuple[Key, Any] | Put
 Items = Mapping[str, Any] | Mapping[bytes, Any] | Iterable[Item] | AsyncIterable[Item]
 Keys = Iterable[Key] | AsyncIterable[Key]
 
 
 @dataclass(frozen=True, slots=True)
-class BatchEntries(Generic[T]):
+class BatchEntries[T]:
     """The result of `batch_get`."""
 
     revision: int
@@ -168,7 +165,7 @@ class BatchResult:
         return not self.failed
 
 
-OnProgress = Callable[[BatchProgress], Awaitable[object]]
+type OnProgress = Callable[[BatchProgress], Awaitable[object]]
 
 
 @overload
@@ -184,7 +181,7 @@ async def batch_get(
 
 
 @overload
-async def batch_get(
+async def batch_get[T](
     kv: KV, keys: Keys, *, type: Typed[T], timeout: float | None = None
 ) -> BatchEntries[T]: ...
 
@@ -553,7 +550,7 @@ class _Batch:
             await self._on_progress(BatchProgress(result.done, result.failed, results))
 
 
-async def _in_each_partition(
+async def _in_each_partition[T, R](
     work: Callable[[list[T]], Awaitable[R]],
     items: list[T],
     key_of: Callable[[T], str],
@@ -596,7 +593,7 @@ def _key_of_item(item: _Item) -> str:
     return "" if item.write is None else item.key  # The key of an invalid item can be any text.
 
 
-def _check_source(source: Iterable[T] | AsyncIterable[T]) -> Iterable[T] | AsyncIterable[T]:
+def _check_source[T](source: Iterable[T] | AsyncIterable[T]) -> Iterable[T] | AsyncIterable[T]:
     if isinstance(source, str | bytes):  # each character would be a key
         raise InvalidArgument(f"a batch needs a list: pass [{source!r}], not {source!r}")
     if isinstance(source, AsyncIterable):

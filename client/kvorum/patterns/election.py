@@ -14,13 +14,13 @@ from types import TracebackType
 from typing import Final, Self
 
 from kvorum import keys
+from kvorum.atomic import Atomic, SyncAtomic
 from kvorum.durations import Duration, to_milliseconds
 from kvorum.entry import Entry
 from kvorum.errors import Compacted, DeadlineExceeded, OutcomeUnknown, QuotaExceeded, Unavailable
 from kvorum.kv import KV
 from kvorum.patterns.shared.arguments import Id, check_atomic, check_id
 from kvorum.patterns.shared.late_expiry import next_change, read_time_after
-from kvorum.patterns.shared.leases import AtomicT
 from kvorum.patterns.shared.wait_queue import LEADS, LockPartition, Ticket, owner_of, read_callers
 from kvorum.toolkit import check_one_partition
 
@@ -51,7 +51,7 @@ class Term:
         """Whether the candidate still leads, as far as this process knows."""
         return self._ticket.is_held
 
-    def check(self, atomic: AtomicT) -> AtomicT:
+    def check[A: (Atomic, SyncAtomic)](self, atomic: A) -> A:
         """Make the transaction fail with `Conflict` if the term has ended, and return it."""
         return self._ticket.check(check_atomic(atomic))
 

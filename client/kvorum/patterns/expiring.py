@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing
 from dataclasses import replace
-from typing import Any, Final, Generic, Literal, Self, TypeVar, overload
+from typing import Any, Final, Literal, Self, overload
 
 from kvorum import keys
 from kvorum.codecs import Codec, Typed, ValueType, codec_of
@@ -23,8 +23,6 @@ from kvorum.kv import KV
 from kvorum.patterns.shared.arguments import Id, check_id
 from kvorum.toolkit import check_store, has_hash_tag, partition_of
 from kvorum.watching import Change
-
-T = TypeVar("T")
 
 _REVISION_BITS: Final = 64
 
@@ -77,7 +75,7 @@ class _Positions(int):
         return [(since >> shift) % (1 << _REVISION_BITS) for shift in shifts]
 
 
-class Expiring(Generic[T]):
+class Expiring[T]:
     """Values that expire after `ttl` (seconds, or a timedelta), each under its own key.
 
     A key can be an int or a UUID, which means the same as its text. Results contain the text.

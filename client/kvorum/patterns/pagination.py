@@ -8,7 +8,7 @@ checks it. A page is read with one call, and without additional entries.
 
 from collections.abc import AsyncIterator
 from contextlib import suppress
-from typing import Any, Final, Generic, Literal, TypeVar, overload
+from typing import Any, Final, Literal, overload
 
 from kvorum import keys
 from kvorum.codecs import Codec, Typed, ValueType, codec_of
@@ -18,13 +18,11 @@ from kvorum.kv import KV
 from kvorum.patterns.collection import catalog, listing, query
 from kvorum.toolkit import Deadline, check_limit, check_store
 
-T = TypeVar("T")
-
 DEFAULT_PAGE_SIZE: Final = 20
 DEFAULT_MAX_PAGE_SIZE: Final = 100
 
 
-class Paginator(Generic[T]):
+class Paginator[T]:
     """The keys with a prefix, or the records of an index, page by page.
 
     With `index`, records are in the order of their index values. `prefix` or `value` then select

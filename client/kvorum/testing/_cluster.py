@@ -1,19 +1,15 @@
 """The cluster that the fixture `kvorum_cluster` returns."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import kvorum
 from kvorum import SyncKV, limits
 
 if TYPE_CHECKING:
     from kvorum._programs.local_cluster.cluster import LocalCluster
-
-T = TypeVar("T")
 
 
 class RealCluster:
@@ -22,7 +18,7 @@ class RealCluster:
     Its methods block. In an asyncio test, call them with `asyncio.to_thread`.
     """
 
-    def __init__(self, local: LocalCluster) -> None:
+    def __init__(self, local: "LocalCluster") -> None:  # noqa: UP037 - for inspect.signature
         self._local = local
 
     @property
@@ -81,7 +77,7 @@ def _empty(kv: SyncKV) -> None:
         pass
 
 
-def run_in_thread(coroutine: Coroutine[Any, Any, T]) -> T:
+def run_in_thread[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Run the coroutine in a thread, because an event loop can already run in this one."""
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(asyncio.run, coroutine).result()

@@ -11,12 +11,10 @@ A producer fills a batch, and a consumer waits for it. Rules of this file:
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Callable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from kvorum._base.platform.clocks import monotonic
 from kvorum.limits import KIB
-
-T = TypeVar("T")
 
 MAX_ITEMS: Final = 512
 MAX_BYTES: Final = 256 * KIB
@@ -24,7 +22,7 @@ DELAY_SECONDS: Final = 0.01
 """Also limits the memory of items whose size is unknown."""
 
 
-class Batch(Generic[T]):
+class Batch[T]:
     """Items on their way to the consumer. The producer can run in another thread."""
 
     def __init__(self, max_items: int) -> None:
@@ -48,7 +46,7 @@ class Batch(Generic[T]):
         return [self._items.popleft() for _ in range(len(self._items))]
 
 
-async def in_batches(
+async def in_batches[T](
     fill: Callable[[Batch[T]], asyncio.Future[bool]],
 ) -> AsyncGenerator[list[T]]:
     """Yield the items of a producer.

@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import wraps
 from inspect import markcoroutinefunction
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from kvorum._base.threads.transaction_guard import unguarded
 from kvorum._calls import checks, operations
@@ -18,15 +18,13 @@ from kvorum.kv import KV
 from kvorum.toolkit import unwrap
 from kvorumpb.v1.command_pb2 import Operation
 
-F = TypeVar("F", bound=Callable[..., Any])
-
 
 def refuse_plain_puts(kv: KV, name: str, *, has_function: bool) -> None:
     """From now on, a put of a record of this collection needs `index_entries`."""
     kv._indexed.declare(name, has_function=has_function)  # noqa: SLF001 - only patterns need this
 
 
-def needed_by_commit(method: F) -> F:
+def needed_by_commit[F: Callable[..., Any]](method: F) -> F:
     """Let the commit of `atomic` raise while a call of this coroutine method has not finished.
 
     The method works for the transaction, so a body may call it although it reads from the store.

@@ -1,16 +1,14 @@
 """Gives back what a block has acquired, also after a cancellation and during an outage."""
 
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from kvorum._base.threads import clean_up as cleaning
 from kvorum._calls import releasing
 from kvorum.kv import KV
 
-T = TypeVar("T")
 
-
-async def clean_up(kv: KV, work: Coroutine[Any, Any, T]) -> T:
+async def clean_up[T](kv: KV, work: Coroutine[Any, Any, T]) -> T:
     """Return the result of the work. If the caller is cancelled, the work continues without it.
 
     Use this in `finally` and `__aexit__`, where a cancel scope of anyio interrupts every `await`.

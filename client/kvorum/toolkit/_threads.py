@@ -21,7 +21,7 @@ from contextlib import aclosing, suppress
 from contextvars import ContextVar
 from functools import partial
 from itertools import chain
-from typing import Any, Generic, ParamSpec, Self, TypeVar, overload
+from typing import Any, Self, overload
 from weakref import ref
 
 from kvorum._base.platform.greenlets import caller_id, mailbox, starter
@@ -38,10 +38,6 @@ from kvorum.sync import SyncKV
 from kvorum.toolkit._batches import Batch, in_batches
 from kvorum.toolkit._stores import thread_of, unwrap
 
-P = ParamSpec("P")
-T = TypeVar("T")
-R = TypeVar("R")
-
 _END = object()
 
 _waiting: ContextVar[Callable[[], CallingThread | None]] = ContextVar(
@@ -52,11 +48,11 @@ inherit it too, so the reference is weak: they must not keep a dropped store ope
 
 
 @overload
-def iterate(kv: SyncKV, items: AsyncIterator[T]) -> Iterator[T]: ...
+def iterate[T](kv: SyncKV, items: AsyncIterator[T]) -> Iterator[T]: ...
 
 
 @overload
-def iterate(
+def iterate[T, R](
     kv: SyncKV, items: AsyncIterator[T], convert: Callable[[T, SyncKV], R]
 ) -> Iterator[R]: ...
 
@@ -94,7 +90,7 @@ def iterate(
         raise
 
 
-def iterate_ahead(kv: SyncKV, items: AsyncIterator[T]) -> Iterator[T]:
+def iterate_ahead[T](kv: SyncKV, items: AsyncIterator[T]) -> Iterator[T]:
     """Like `iterate`, but take the items in batches, which is several times faster.
 
     Use it only if taking an item has no effect: the caller may never ask for it.
@@ -128,7 +124,7 @@ def iterate_ahead(kv: SyncKV, items: AsyncIterator[T]) -> Iterator[T]:
             raise Closed("this iterator was begun before a fork: begin a new one in this process")
 
 
-async def prepared(
+async def prepared[T, R](
     items: Iterable[T] | AsyncIterable[T], prepare: Callable[[T], R], size_bytes: Callable[[R], int]
 ) -> AsyncIterator[R]:
     """Yield the result of `prepare` for each item.
@@ -150,7 +146,7 @@ async def prepared(
             yield prepare(item)
 
 
-async def in_calling_thread(function: Callable[[], T], deadline: Deadline) -> T:
+async def in_calling_thread[T](function: Callable[[], T], deadline: Deadline) -> T:
     """Call a plain function of the user, and return its result.
 
     If a thread waits for the current task in `CallingThread.run`, this thread runs the function.
@@ -193,9 +189,9 @@ class CallingThread:
     def function(self, function: None) -> None: ...
 
     @overload
-    def function(self, function: Callable[P, T]) -> Callable[P, Awaitable[T]]: ...
+    def function[**P, T](self, function: Callable[P, T]) -> Callable[P, Awaitable[T]]: ...
 
-    def function(self, function: Callable[P, T] | None) -> Callable[P, Awaitable[T]] | None:
+    def function[**P, T](self, function: Callable[P, T] | None) -> Callable[P, Awaitable[T]] | None:
         """Wrap a function, so that the event loop can await it while this thread runs it."""
         if not callable(function):  # None, or a wrong argument that the pattern refuses
             return function
@@ -219,7 +215,7 @@ class CallingThread:
             return _ThreadItems(items, self._run_in_thread)
         return items
 
-    def run(self, work: Callable[[KV], Awaitable[T]], *, start_here: bool = False) -> T:
+    def run[T](self, work: Callable[[KV], Awaitable[T]], *, start_here: bool = False) -> T:
         """Like `SyncKV.run`, and run the functions that the work requests in this thread."""
         thread = thread_of(self._kv)
         if start_here and not thread.is_current:
@@ -246,7 +242,7 @@ class CallingThread:
             awaited_by.reset(token)
             self._leave()
 
-    async def _call(self, function: Callable[[], T], deadline: Deadline) -> T:
+    async def _call[T](self, function: Callable[[], T], deadline: Deadline) -> T:
         def unless_left() -> T:
             if self._has_left:  # No other thread may run the function.
                 raise RuntimeError("the calling thread was interrupted")
@@ -267,7 +263,7 @@ class CallingThread:
             if callable(requested := self._requested.get()):  # Otherwise it is the late result.
                 self._start(requested)
 
-    def _run_in_thread(self, function: Callable[[], T]) -> asyncio.Future[T]:
+    def _run_in_thread[T](self, function: Callable[[], T]) -> asyncio.Future[T]:
         loop = asyncio.get_running_loop()
         answer: asyncio.Future[T] = loop.create_future()
         values = {variable: variable.get() for variable in self._variables}
@@ -302,7 +298,7 @@ class CallingThread:
         return answer
 
 
-class _ThreadItems(Generic[T]):
+class _ThreadItems[T]:
     """An iterable that only the calling thread reads. Even `iter` can query a database."""
 
     def __init__(
@@ -320,7 +316,7 @@ class _ThreadItems(Generic[T]):
             raise StopAsyncIteration
         return item
 
-    def batches(
+    def batches[R](
         self, prepare: Callable[[T], R], size_bytes: Callable[[R], int]
     ) -> AsyncGenerator[list[R]]:
         def fill(batch: Batch[R]) -> bool:

@@ -23,7 +23,7 @@ from kvorumpb.v1.kv_pb2 import Call
 from kvorumpb.v1.namespace_pb2 import ChangeNamespacesRequest
 from kvorumpb.v1.watch_pb2 import BeginWatch
 
-Fields = dict[str, Any]
+type Fields = dict[str, Any]
 """A part of the JSON object of a line."""
 
 _MAX_KEYS: Final = 20

@@ -96,7 +96,7 @@ class Refuse:
     why: str
 
 
-Decision = UseIdentity | Join | Replace | Wait | Refuse
+type Decision = UseIdentity | Join | Replace | Wait | Refuse
 
 
 def decide(found: Identity | None, survey: Survey, address: str) -> Decision:

@@ -20,7 +20,7 @@ _TOLERANCE_MS: Final = 1_000
 
 _BATCH_ROWS: Final = 2_000
 
-_Row = tuple[Family, bytes, bytes]
+type _Row = tuple[Family, bytes, bytes]
 
 
 def reset_clock(engine: Engine, header: BackupHeader) -> Iterator[None]:

@@ -35,7 +35,7 @@ class StoredReplica:
         return node_of(self.member)
 
 
-Replicas = Mapping[GroupId, StoredReplica]
+type Replicas = Mapping[GroupId, StoredReplica]
 
 
 def stored_replicas(directory: Path, storage: Storage) -> Replicas:

@@ -83,7 +83,7 @@ _CROWDED_SHARE = 0.25
 
 _OF_READS = (Heartbeat, HeartbeatReply, ReadIndexRequest, ReadIndexReply)
 
-Send = Callable[[GroupId, Iterable[Message]], None]
+type Send = Callable[[GroupId, Iterable[Message]], None]
 
 
 class Driver:

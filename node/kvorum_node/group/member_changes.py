@@ -7,7 +7,6 @@ once the change is complete.
 
 import asyncio
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from kvorum.errors import MembershipChangeRefused
 from kvorum_node.group.group import Group
@@ -19,9 +18,8 @@ from kvorum_node.raft.types import NodeId, node_name
 CHANGE_TIMEOUT_SECONDS = 10.0
 """How long a change may take before its caller is told that the outcome is unknown."""
 
-T = TypeVar("T")
 
-Plan = Callable[[Configuration], Sequence[Change]]
+type Plan = Callable[[Configuration], Sequence[Change]]
 """Returns the changes for the configuration that is valid when they are proposed."""
 
 
@@ -120,7 +118,7 @@ class MemberChanges:
             self._group.members.require_silence(node, if_silent_at)
         return [Remove(node)]
 
-    async def _when_possible(self, attempt: Callable[[], T], deadline: float) -> T:
+    async def _when_possible[T](self, attempt: Callable[[], T], deadline: float) -> T:
         """Repeat the attempt while it is refused for a reason that may be temporary."""
         loop, group = asyncio.get_running_loop(), self._group
         # A leader cannot change members before it has committed an entry of its own term.

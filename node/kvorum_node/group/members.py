@@ -37,7 +37,7 @@ from kvorum_node.raft.types import (
 )
 from kvorum_node.storage.raft_log import RaftLogStore
 
-ChangeOfMembers = asyncio.Future[Configuration]
+type ChangeOfMembers = asyncio.Future[Configuration]
 
 
 @dataclass(slots=True, eq=False)

@@ -38,7 +38,7 @@ from kvorum_node.raft.read_index import FollowerRequest, ReadState
 from kvorum_node.raft.types import Index, NotLeading
 from kvorum_node.stats import Stats
 
-Read = asyncio.Future[int]
+type Read = asyncio.Future[int]
 """The result is a log time of the leader after the start of the read. The read must not return a
 record that has expired by then."""
 

@@ -63,7 +63,7 @@ _VERIFIED_KEY: Final = layout.verified_key(layout.STATE_GROUP)
 
 Verdicts = VerifyResponse.MemberHash.Verdict
 
-OnCorrupt = Callable[[StateCorrupt, frozenset[NodeId]], None]
+type OnCorrupt = Callable[[StateCorrupt, frozenset[NodeId]], None]
 """Called when this node must stop, with all members that the verdict names. None of them may become
 the leader."""
 
@@ -77,7 +77,7 @@ class Peers(Protocol):
         """Return the result of the node at `address`. Raises KvorumError if it does not answer."""
 
 
-Connect = Callable[[], AbstractAsyncContextManager[Peers]]
+type Connect = Callable[[], AbstractAsyncContextManager[Peers]]
 
 
 class Verifier:

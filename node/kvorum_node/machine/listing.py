@@ -20,7 +20,7 @@ import heapq
 from collections.abc import Callable, Container, Iterator
 from functools import partial
 from itertools import chain, groupby, islice
-from typing import Final, TypeAlias, assert_never
+from typing import Final, assert_never
 
 from kvorum import limits
 from kvorum.errors import InvalidCursor, ResultTooLarge
@@ -45,7 +45,7 @@ _RECORD_FRAME_BYTES: Final = 16
 _PAGE_FRAME_BYTES: Final = 32 * limits.KIB
 """The overhead of a page: the cursor, which contains a key and an index value."""
 
-_Rows: TypeAlias = Iterator[tuple[bytes, bytes, Record] | None]
+type _Rows = Iterator[tuple[bytes, bytes, Record] | None]
 """A key, its value in the index, and its record. None stands for a skipped key, after which the
 caller can pause."""
 

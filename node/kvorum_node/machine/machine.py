@@ -20,7 +20,7 @@ files of a snapshot replace the whole engine instead (`switch_to`).
 
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Final, TypeAlias, assert_never
+from typing import Final, assert_never
 
 from kvorum import limits
 from kvorum.errors import DataDirectoryMismatch, StorageError
@@ -50,10 +50,10 @@ from kvorum_node.storage.layout import ClockReading, ExpiryKind, Space
 from kvorumpb.v1.command_pb2 import Record, Transaction, TransactionResult, Verdict
 from kvorumpb.v1.kv_pb2 import ListRequest, ListResponse
 
-Results: TypeAlias = list[list[TransactionResult]]
+type Results = list[list[TransactionResult]]
 """For each entry, one result per command. (An alias, because Machine has a method named `list`.)"""
 
-Announce: TypeAlias = Callable[[GroupId, Iterable[bytes] | None, int, int], None]
+type Announce = Callable[[GroupId, Iterable[bytes] | None, int, int], None]
 """Called right before a run becomes visible, with its group, keys, revision and log time. The keys
 are None if the run changes a document, such as the namespace map."""
 

@@ -12,7 +12,7 @@ docs/architecture/read-path.md explains why this is correct.
 from bisect import bisect_left
 from collections.abc import Iterator
 from itertools import islice, takewhile
-from typing import Final, TypeVar
+from typing import Final
 
 from kvorum_node.machine import records
 from kvorum_node.machine.cursor import Position, Selection
@@ -21,8 +21,6 @@ from kvorum_node.machine.transactions.checks import bounds
 from kvorum_node.storage import layout
 from kvorum_node.storage.layout import ExpiryKind
 from kvorumpb.v1.command_pb2 import Check, Operation, Record, Transaction
-
-T = TypeVar("T")
 
 MAX_ROWS: Final = 1_000
 """How many rows the search for overdue records reads. Any number can expire at the same time."""
@@ -98,7 +96,7 @@ class Overdue:
     def _records(self) -> Iterator[Record]:
         return (records.read(key, self._tables.data.get(key) or b"") for key in self._sorted)
 
-    def _take(self, rows: Iterator[T]) -> list[T]:
+    def _take[T](self, rows: Iterator[T]) -> list[T]:
         taken = list(islice(rows, self._rows_left + 1))
         self._rows_left -= len(taken)
         if self._rows_left < 0:

@@ -19,7 +19,7 @@ than a seek.
 from bisect import bisect_left, insort
 from collections.abc import Iterator
 from itertools import islice
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from kvorum_node.machine.tables import Table, Tables
 from kvorum_node.storage import layout
@@ -35,7 +35,7 @@ MAX_ABSENT_KEYS, so they are part of the meaning of stored log entries, and must
 _NOTHING: Final = b""
 _LAST: Final = 2**64 - 1
 
-Changes: TypeAlias = Iterator[tuple[bytes, bytes | None]]
+type Changes = Iterator[tuple[bytes, bytes | None]]
 """Keys, each with the record before its first change after a revision. None: it has not changed."""
 
 

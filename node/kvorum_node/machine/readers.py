@@ -6,17 +6,17 @@ state at its start. History cannot do this job, because it has no old expiry tim
 """
 
 from dataclasses import dataclass
-from typing import Final, TypeAlias
+from typing import Final
 
 from kvorum import limits
 from kvorum.errors import Overloaded
-from kvorum_node.machine.steps import Steps, T, advance, always
+from kvorum_node.machine.steps import Steps, advance, always
 from kvorum_node.machine.tables import Table, Tables
 
 _ROW_BYTES: Final = 512
 """An overhead for each kept row. It limits the number of rows, because each scan reads them all."""
 
-OldRows: TypeAlias = list[dict[bytes, bytes | None]]
+type OldRows = list[dict[bytes, bytes | None]]
 """The previous rows of each table in `_visible`. None means that the row did not exist."""
 
 
@@ -35,7 +35,7 @@ class Readers:
     def __bool__(self) -> bool:
         return bool(self._readers)
 
-    def read(self, tables: Tables, steps: Steps[T]) -> Steps[T]:
+    def read[T](self, tables: Tables, steps: Steps[T]) -> Steps[T]:
         """Run steps that read the tables. Raises Overloaded if their state could not be kept."""
         reader = _Reader(tables)
         self._readers.add(reader)

@@ -8,11 +8,9 @@ A pause never changes a result.
 
 from collections.abc import Callable, Generator
 from itertools import count
-from typing import TypeAlias, TypeVar, cast
+from typing import cast
 
-T = TypeVar("T")
-
-Steps: TypeAlias = Generator[None, None, T]
+type Steps[T] = Generator[None, None, T]
 """Yields wherever the work can pause, and returns its result."""
 
 
@@ -30,7 +28,7 @@ def after(steps: int) -> Callable[[], bool]:
     return lambda: next(taken) >= steps
 
 
-def advance(steps: Steps[T], must_pause: Callable[[], bool]) -> T | None:
+def advance[T](steps: Steps[T], must_pause: Callable[[], bool]) -> T | None:
     """Run at least one step. Returns the result, or None if the work has paused."""
     try:
         next(steps)
@@ -41,6 +39,6 @@ def advance(steps: Steps[T], must_pause: Callable[[], bool]) -> T | None:
     return None
 
 
-def complete(steps: Steps[T]) -> T:
+def complete[T](steps: Steps[T]) -> T:
     """Run all steps without a pause."""
     return cast("T", advance(steps, never))

@@ -27,7 +27,7 @@ class _Group:
     """How many groups of its namespace each node leads."""
 
 
-_Chain = list[tuple[_Group, NodeId]]
+type _Chain = list[tuple[_Group, NodeId]]
 """The changes along a chain: each group, with the node that should lead it next."""
 
 

@@ -66,12 +66,12 @@ class NodeState(NamedTuple):
 REMOVED: Final = NodeState(up=False, draining=True)
 """The state of a node that is not a voter of the default group."""
 
-Nodes = Mapping[NodeId, NodeState]
+type Nodes = Mapping[NodeId, NodeState]
 """The voters of the default group."""
 
-Cost = tuple[int, int, int, int]
+type Cost = tuple[int, int, int, int]
 
-_Refusal = Callable[[NodeId], str | None]
+type _Refusal = Callable[[NodeId], str | None]
 """Returns why a replica does not fit on the node, or None."""
 
 

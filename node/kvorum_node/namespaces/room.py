@@ -15,7 +15,7 @@ from kvorum import limits
 from kvorum_node.raft.types import GroupId, NodeId, node_name
 from kvorum_node.storage.file_budget import HOW_TO_RAISE, too_many_replicas
 
-Sizes = Mapping[GroupId, int]
+type Sizes = Mapping[GroupId, int]
 """How many bytes a copy of each group needs. A group that is missing counts as empty."""
 
 

@@ -46,7 +46,7 @@ END_SECONDS: Final = 10.0
 TEXT: Final = "text/plain; charset=utf-8"
 METRICS: Final = "text/plain; version=0.0.4; charset=utf-8"
 
-_Page = Callable[[], tuple[HTTPStatus, str, bytes]]
+type _Page = Callable[[], tuple[HTTPStatus, str, bytes]]
 
 
 class AdminPort:

@@ -16,7 +16,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Final, TypeVar
+from typing import Final
 
 from kvorum_node.node import Node
 from kvorum_node.observability import metrics
@@ -46,8 +46,6 @@ MIN_BEHIND_SECONDS: Final = 5.0
 BEHIND_ELECTION_TIMEOUTS: Final = 5
 """A follower is ready if its data is at most five election timeouts old. At least five seconds are
 allowed."""
-
-T = TypeVar("T")
 
 
 class Unanswered(Exception):
@@ -188,7 +186,7 @@ class Probes:
         """
         return self._on_loop(lambda: metrics.render(self._node, self._security))
 
-    def _on_loop(self, work: Callable[[], T]) -> T:
+    def _on_loop[T](self, work: Callable[[], T]) -> T:
         made: Future[T] = Future()
 
         def make() -> None:

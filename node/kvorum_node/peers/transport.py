@@ -19,7 +19,6 @@ from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import TypeAlias
 
 import grpc
 import grpc.aio
@@ -105,7 +104,7 @@ _STOP_SECONDS = 1.0
 """How long `stop` waits until queued messages are sent. One of them may be the leader's request
 that its successor starts an election."""
 
-_Call: TypeAlias = "grpc.aio.StreamStreamCall[raft_pb2.PeerMessage, PeerWindow]"
+type _Call = grpc.aio.StreamStreamCall[raft_pb2.PeerMessage, PeerWindow]
 
 logger = logging.getLogger("kvorum.node")
 

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from math import ceil
-from typing import Final, NamedTuple, Self, TypeAlias
+from typing import Final, NamedTuple, Self
 
 from kvorum import limits
 from kvorum._base.protocol.declined import DECLINED
@@ -44,7 +44,7 @@ _MIN_ROWS_PER_THREAD: Final = 3
 """Waking a thread costs more CPU time than loading a row."""
 _ROUND_ROWS_PER_THREAD: Final = 8
 
-_Wanted: TypeAlias = list[tuple["_Job", Row]]
+type _Wanted = list[tuple[_Job, Row]]
 
 
 class _Pool:

@@ -27,7 +27,7 @@ from concurrent.futures import Future
 from contextlib import ExitStack
 from importlib import import_module
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from kvorum._base.platform import system
 from kvorum._base.security.connection import Security
@@ -96,7 +96,6 @@ _PERMANENT_FAILURES: Final = (
 
 _LEADERLESS_SECONDS: Final = 10.0
 
-T = TypeVar("T")
 
 logger = logging.getLogger("kvorum.node")
 
@@ -269,7 +268,7 @@ def _close_node(opened: tuple[Node, Audit]) -> None:
     node.storage.close()
 
 
-def _in_thread(work: Callable[[], T], discard: Callable[[T], None]) -> asyncio.Future[T]:
+def _in_thread[T](work: Callable[[], T], discard: Callable[[T], None]) -> asyncio.Future[T]:
     """Run a function in a thread of its own. The function cannot be interrupted, only ignored.
 
     `discard` gets the result if the future was cancelled.

@@ -20,7 +20,7 @@ import signal
 import threading
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 from kvorum._base.platform import system
 from kvorum_node.background import cancel_tasks
@@ -35,7 +35,6 @@ DRAIN_SECONDS: Final = 20.0
 """The time limit for the whole shutdown, which also ends the connections to peers and flushes the
 state. Kubernetes kills a process after 30 s."""
 
-T = TypeVar("T")
 
 logger = logging.getLogger("kvorum.node")
 
@@ -69,7 +68,7 @@ class Termination:
             self._time_limit.cancel()
         self._handlers.close()
 
-    async def cancel_on_stop(self, work: Awaitable[T]) -> T:
+    async def cancel_on_stop[T](self, work: Awaitable[T]) -> T:
         """Await the work, but cancel it when the process is told to stop.
 
         Raises:

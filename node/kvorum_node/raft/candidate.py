@@ -9,8 +9,6 @@ A vote must be synced, so it can arrive after the candidate has begun its next p
 still counts, because the term and the log of the candidate have not changed.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The follower: appends the entries of the leader of its term (sections 5.2 and 5.3)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 

@@ -22,8 +22,6 @@ Rules:
   or its reply may be lost, and the follower sends the same request again.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 

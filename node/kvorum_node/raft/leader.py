@@ -4,8 +4,6 @@ An input sends no messages. `send_due_messages` creates the messages when the ho
 Ready, so that all inputs that arrived in the meantime share messages.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field

@@ -15,8 +15,6 @@ Rules:
   long (compare section 4.2.1). The leader then promotes learners that are `joining` to voters.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 

@@ -13,8 +13,6 @@ A known learner that asks for a vote proves nothing. This member may have sent i
 may have crashed before its own fsync. Messages of removed members may be old.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from kvorum_node.raft.messages import (

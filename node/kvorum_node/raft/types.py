@@ -7,7 +7,7 @@ is written `index@term`.
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import Enum, IntEnum, auto
-from typing import Final, NewType, TypeVar, dataclass_transform
+from typing import Final, NewType, dataclass_transform
 
 NodeId = NewType("NodeId", int)
 GroupId = NewType("GroupId", int)
@@ -20,11 +20,9 @@ DEFAULT_GROUP: Final = GroupId(1)
 _NODE_BITS: Final = 32
 _NODE_MASK: Final = (1 << _NODE_BITS) - 1
 
-_T = TypeVar("_T")
-
 
 @dataclass_transform(frozen_default=True, kw_only_default=True, field_specifiers=(field,))
-def immutable(cls: type[_T]) -> type[_T]:
+def immutable[T](cls: type[T]) -> type[T]:
     """A dataclass that only the type checker freezes. `frozen` makes its creation much slower."""
     return dataclass(slots=True, kw_only=True, unsafe_hash=True)(cls)
 

@@ -22,7 +22,7 @@ Answer = Reply | Callable[[], Reply | None]
 again, and then executes the read again. It returns None for a long read, whose reply is emitted
 later."""
 
-Emit = Callable[[Iterable[Answer]], None]
+type Emit = Callable[[Iterable[Answer]], None]
 
 RESERVE_SECONDS: Final = 2.0
 """A call is dropped if it has less time left, and has spent more than half of its time waiting.

@@ -23,7 +23,7 @@ from kvorum_node.peers.inbound import Inbound
 from kvorum_node.raft.types import node_name
 from kvorum_node.services.errors import Context, abort
 
-Metadata = tuple[tuple[str, str | bytes], ...]
+type Metadata = tuple[tuple[str, str | bytes], ...]
 
 FORWARDED: Final = "kvorum-forwarded"
 """Metadata key of a forwarded call. The value is the name of the node that forwards the call.

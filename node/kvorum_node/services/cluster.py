@@ -4,7 +4,7 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing, closing
-from typing import TypeVar, cast
+from typing import cast
 
 import grpc
 import grpc.aio
@@ -33,9 +33,6 @@ _LAST_ATTEMPT_SECONDS = 2.0
 """A requested transfer waits for a target that is behind, but keeps this time to succeed anyway."""
 _RESPONSE_SECONDS = 1.0
 """The part of the caller's timeout that is reserved for sending the response."""
-
-RequestT = TypeVar("RequestT", bound=Message)
-T = TypeVar("T")
 
 
 class ClusterService:
@@ -221,7 +218,7 @@ class ClusterService:
             await abort(context, to_status(refusal))
 
 
-def _method(
+def _method[RequestT: Message](
     behavior: Callable[[RequestT, Context], Awaitable[Message]], request: type[RequestT]
 ) -> grpc.RpcMethodHandler[RequestT, Message]:
     return grpc.unary_unary_rpc_method_handler(
@@ -239,7 +236,7 @@ def _seconds_to_wait(context: Context, limit: float) -> float:
     return min(limit, max(remaining / 2, remaining - _RESPONSE_SECONDS))
 
 
-async def _await_or_abort(work: Awaitable[T], context: Context) -> T:
+async def _await_or_abort[T](work: Awaitable[T], context: Context) -> T:
     try:
         return await work
     except KvorumError as error:

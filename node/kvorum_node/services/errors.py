@@ -16,7 +16,7 @@ from google.rpc.status_pb2 import Status
 from kvorum import limits
 from kvorum._base.protocol.status import DETAILS_KEY
 
-Context = grpc.aio.ServicerContext[Any, Any]
+type Context = grpc.aio.ServicerContext[Any, Any]
 
 _CODES = {code.value[0]: code for code in grpc.StatusCode}
 

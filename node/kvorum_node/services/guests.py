@@ -25,7 +25,7 @@ from kvorum_node.services.options import SERVER_OPTIONS
 from kvorum_node.services.watch import WatchService
 from kvorumpb.v1.cluster_pb2 import SaveSnapshotRequest, SaveSnapshotResponse
 
-Export = Callable[[int, str], AsyncGenerator[SaveSnapshotResponse]]
+type Export = Callable[[int, str], AsyncGenerator[SaveSnapshotResponse]]
 """Exports a namespace in at most the given format."""
 
 _SNAPSHOT_SERVICE: Final = "kvorumpb.v1.Cluster"

@@ -9,7 +9,7 @@ the member writes its result to the audit log.
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from inspect import isasyncgenfunction
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 
 import grpc
 import grpc.aio
@@ -27,13 +27,10 @@ from kvorum_node.stats import Rpc, Stats, clock
 ANONYMOUS_SECONDS: Final = 10.0
 """The timeout for the request of a call that needs no credentials."""
 
-RequestT = TypeVar("RequestT")
-ResponseT = TypeVar("ResponseT")
-Handler: TypeAlias = "grpc.RpcMethodHandler[Any, Any]"
-Continuation: TypeAlias = (
-    "Callable[[grpc.HandlerCallDetails],"
-    " Awaitable[grpc.RpcMethodHandler[RequestT, ResponseT] | None]]"
-)
+type Handler = grpc.RpcMethodHandler[Any, Any]
+type Continuation[RequestT, ResponseT] = Callable[
+    [grpc.HandlerCallDetails], Awaitable[grpc.RpcMethodHandler[RequestT, ResponseT] | None]
+]
 
 
 class Observer(grpc.aio.ServerInterceptor):
@@ -67,7 +64,7 @@ class Observer(grpc.aio.ServerInterceptor):
         self._observed: dict[tuple[str, Relay | None], Handler] = {}
         """Wrapped handlers, by method path and the relay that they use."""
 
-    async def intercept_service(
+    async def intercept_service[RequestT, ResponseT](
         self,
         continuation: Continuation[RequestT, ResponseT],
         handler_call_details: grpc.HandlerCallDetails,

@@ -37,7 +37,7 @@ from kvorumpb.v1 import watch_pb2
 SERVICE = "kvorumpb.v1.Watch"
 _METHOD = "Watch/Watch"
 
-Requests = AsyncIterator[watch_pb2.WatchRequest]
+type Requests = AsyncIterator[watch_pb2.WatchRequest]
 
 logger = logging.getLogger("kvorum.node")
 

@@ -15,7 +15,7 @@ from kvorum_node.storage.pinned_folder import PinnedFolder, is_at
 
 LOCK: Final = "LOCK"
 
-Reach = Callable[[Path], Path]
+type Reach = Callable[[Path], Path]
 """`DirectoryLock.reach`, or `Path` for files that are not in a data directory."""
 
 

@@ -17,13 +17,11 @@ threads may call `load` at any time.
 from collections.abc import Iterable, Iterator, Sequence
 from enum import Enum
 from itertools import islice
-from typing import Final, Generic, Protocol, TypeAlias, TypeVar
+from typing import Final, Protocol
 from weakref import ref
 
 from kvorum._base.protocol.declined import Declined
 from kvorum.errors import KvorumError, StorageError
-
-S = TypeVar("S")
 
 COUNTED_ROWS: Final = 200
 """The size of a part of `Engine.count`. Each row can have its own block on the disk."""
@@ -74,7 +72,7 @@ class Family(bytes, Enum):
     EXPIRY = b"X"
 
 
-RowKey: TypeAlias = tuple[Family, bytes]
+type RowKey = tuple[Family, bytes]
 
 
 class Batch:
@@ -102,7 +100,7 @@ class Batch:
         self.range_deletes.append((family, start, end))
 
 
-class WeakScans(Generic[S]):
+class WeakScans[S]:
     """The scans of an engine that callers still refer to.
 
     A `WeakSet` does not suit the direct reads of an embedded store. Its iteration fails if another

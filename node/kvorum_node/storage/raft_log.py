@@ -17,7 +17,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from operator import itemgetter
-from typing import Final, TypeVar
+from typing import Final
 
 from google.protobuf.message import DecodeError
 
@@ -38,8 +38,6 @@ from kvorum_node.raft.types import (
 )
 from kvorum_node.storage import layout
 from kvorum_node.storage.engine import REPLACE_NODE, Batch, Engine, Family
-
-T = TypeVar("T")
 
 CACHE_BYTES: Final = 16 * MIB
 """The size of the newest entries that a node keeps in memory. The last entry is always kept."""
@@ -312,7 +310,7 @@ class RaftLogStore:
 
     # Data on disk.
 
-    def _read(self, key: bytes, decode: Callable[[bytes, bytes], T], missing: T) -> T:
+    def _read[T](self, key: bytes, decode: Callable[[bytes, bytes], T], missing: T) -> T:
         value = self._engine.get(Family.LOG, key)
         return missing if value is None else decode(key, value)
 

@@ -8,12 +8,10 @@ watches.
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cache
-from typing import Final, Generic, TypeAlias, TypeVar, assert_never
+from typing import Final, assert_never
 
 from kvorum_node.storage.layout import EventKind
 from kvorumpb.v1.watch_pb2 import BeginWatch, Change
-
-T = TypeVar("T")
 
 _CHANGE_KINDS: Final[dict[EventKind, Change.Kind.ValueType]] = {
     EventKind.PUT: Change.PUT,
@@ -56,7 +54,7 @@ class Range:
         return self.start <= key and (self.end is None or key < self.end)
 
 
-Selection: TypeAlias = Exact | Prefix | Range
+type Selection = Exact | Prefix | Range
 
 
 def selection_of(begin: BeginWatch) -> Selection:
@@ -87,7 +85,7 @@ def _kinds(*, puts: bool, deletes: bool, expiries: bool) -> tuple[bool, ...]:
     return tuple(wanted.get(kind, False) for kind in CHANGE_KINDS)
 
 
-class Index(Generic[T]):
+class Index[T]:
     """Finds items by a key that they select. Items with the same selection form a group."""
 
     def __init__(self) -> None:
@@ -154,10 +152,7 @@ class Index(Generic[T]):
         return found
 
 
-KeyT = TypeVar("KeyT")
-
-
-def _discard(groups: dict[KeyT, dict[T, None]], key: KeyT, item: T) -> None:
+def _discard[KeyT, T](groups: dict[KeyT, dict[T, None]], key: KeyT, item: T) -> None:
     group = groups.get(key)
     if group is not None:
         group.pop(item, None)

@@ -41,10 +41,10 @@ from kvorumpb.v1.watch_pb2 import (
 if TYPE_CHECKING:
     from kvorum_node.watches.hub import WatchHub
 
-Authorize = Callable[[BeginWatch], Awaitable[None]]
+type Authorize = Callable[[BeginWatch], Awaitable[None]]
 """Raises PermissionDenied if the client may not begin the watch."""
 
-Report = Callable[[BeginWatch, KvorumError | None], None]
+type Report = Callable[[BeginWatch, KvorumError | None], None]
 """Called when a watch has begun, or with the reason why it was refused."""
 
 _MAX_NOTICES: Final = 1_000

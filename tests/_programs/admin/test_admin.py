@@ -29,7 +29,7 @@ from kvorum._programs.admin.verification import Verdict, Verification
 from kvorumpb.v1 import cluster_pb2, kv_pb2
 from tools.support.port_forwards import unreachable
 
-Answer = Message | KvorumError | None
+type Answer = Message | KvorumError | None
 """What a method returns or raises, or that it never returns."""
 
 METHODS = (

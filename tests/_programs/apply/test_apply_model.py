@@ -30,7 +30,7 @@ TOKENS = {file + age: sha256(f"{file}{age}".encode()).hexdigest() for file in FI
 """By their names. The file `a` contains `a1` or `a2`."""
 GRACE = 300
 
-Facts = set[tuple[str, str]]
+type Facts = set[tuple[str, str]]
 """Pairs of a role and a right, of a user and a role, and of a user and a token."""
 
 

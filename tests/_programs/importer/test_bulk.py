@@ -6,7 +6,7 @@ import itertools
 import os
 from collections.abc import AsyncIterator, Iterable, Iterator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -19,8 +19,6 @@ from kvorum._programs.importer.record_writer import Outcome, Put, RecordWriter
 from kvorum._programs.json_lines.records import Record
 from kvorum.errors import InvalidArgument, KvorumError, LimitExceeded
 from tests.support.eventually import eventually
-
-T = TypeVar("T")
 
 
 async def stream(records: Iterable[Record], *, then: KvorumError | None = None) -> Any:
@@ -88,7 +86,7 @@ async def test_records_before_a_malformed_line_are_written(kv: KV) -> None:
     assert len(await content(kv)) == 50
 
 
-async def collect(items: AsyncIterator[T], into: list[T]) -> None:
+async def collect[T](items: AsyncIterator[T], into: list[T]) -> None:
     async for item in items:
         into.append(item)  # noqa: PERF401 - what came before an error matters
 

@@ -22,7 +22,7 @@ from kvorum.patterns import (
 from tests.conformance.helpers import HOUR, A, T, present
 from tests.conformance.with_tasks import concurrently
 
-Reads = dict[str, Callable[[], Awaitable[Any]]]
+type Reads = dict[str, Callable[[], Awaitable[Any]]]
 MARK = "changed by a caller"
 
 

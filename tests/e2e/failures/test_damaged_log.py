@@ -16,7 +16,7 @@ from tests.support.cluster.workload import Workload, agreed_content, assert_noth
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.asyncio(loop_scope="session")]
 
-Damage = Callable[[Path], None]
+type Damage = Callable[[Path], None]
 """Damages the log directory of a stopped node."""
 
 

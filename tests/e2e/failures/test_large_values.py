@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Coroutine, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 from itertools import islice
-from typing import Self, TypeVar
+from typing import Self
 
 import grpc.aio
 import psutil
@@ -26,7 +26,6 @@ from tools.support.wire_client import WireClient, details, replies_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.asyncio(loop_scope="session")]
 
-T = TypeVar("T")
 
 LARGEST = limits.MAX_VALUE_BYTES
 
@@ -123,7 +122,7 @@ async def test_the_largest_values_are_written_and_read_while_small_ones_go_on(
     await assert_nothing_lost(three_nodes, work)
 
 
-async def first_served(crowd: Sequence[Coroutine[None, None, T]]) -> list[T]:
+async def first_served[T](crowd: Sequence[Coroutine[None, None, T]]) -> list[T]:
     """Start all calls, return the first SERVED results, and cancel the other calls."""
     tasks = []
     for one in crowd:  # serializing a value takes long, so let other calls run after each

@@ -34,7 +34,7 @@ wait"""
 """Three processes that ignore SIGTERM. One has left its parent and its session."""
 
 Process = subprocess.Popen[str]
-Start = Callable[..., Process]
+type Start = Callable[..., Process]
 
 
 @pytest.fixture

@@ -26,7 +26,7 @@ from tools.support.port_forwards import Link
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(600)]
 
-Make = Callable[..., list[Nameless]]
+type Make = Callable[..., list[Nameless]]
 
 IMPORTS = """
 import asyncio, os, signal, time

@@ -26,7 +26,7 @@ auto_join.QUERY_SECONDS *= 30
 """A node with an identity starts anyway if the nodes at `join` do not answer within a second."""
 
 
-Make = Callable[..., Nameless]
+type Make = Callable[..., Nameless]
 
 
 @pytest_asyncio.fixture(loop_scope="session")

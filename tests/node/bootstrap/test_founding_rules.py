@@ -20,7 +20,7 @@ from kvorumpb.v1.raft_pb2 import ConfirmEmptyResponse
 
 NOBODY = Survey({})
 
-Make = Callable[..., Founding]
+type Make = Callable[..., Founding]
 
 
 @pytest.fixture

@@ -53,7 +53,7 @@ PROGRAM = Path(__file__).with_name("new_cluster_program.py")
 ADDRESS = "127.0.0.1:1"
 ALONE = Configuration.of({NodeId(1): ADDRESS})
 
-Row = tuple[Family, bytes, bytes]
+type Row = tuple[Family, bytes, bytes]
 
 
 def grown(entries: int = 60) -> Machine:

@@ -39,7 +39,7 @@ from tools.support.commands import (
 GROUP = GroupId(1)
 SPACE = layout.Space(GROUP, 0)
 
-Row = tuple[Family, bytes, bytes]
+type Row = tuple[Family, bytes, bytes]
 
 
 def _finish(hasher: ContentHasher) -> ContentHash:

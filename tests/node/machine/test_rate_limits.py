@@ -4,7 +4,6 @@ import random
 from collections import deque
 from collections.abc import Iterator
 from fractions import Fraction
-from typing import TypeAlias
 
 import pytest
 
@@ -21,7 +20,7 @@ ALGORITHMS = pytest.mark.parametrize(
     "algorithm", [LOG, COUNTER, GCRA], ids=["log", "counter", "gcra"]
 )
 
-Algorithm: TypeAlias = RateLimit.Algorithm.ValueType
+type Algorithm = RateLimit.Algorithm.ValueType
 NOW_MS = 1_700_000_000_123
 DAY_MS = 24 * 3600 * 1000
 

@@ -44,7 +44,7 @@ from tests.support.node.state_files import databases_in
 
 pytestmark = pytest.mark.slow
 
-Parts = Sequence[SaveSnapshotResponse]
+type Parts = Sequence[SaveSnapshotResponse]
 SECRET = "a-user-of-the-source"
 
 

@@ -43,7 +43,7 @@ SCALED = {
 }
 
 
-Row = tuple[bytes, int]
+type Row = tuple[bytes, int]
 """The key of one version of a record, and the size of its value."""
 
 

@@ -40,7 +40,7 @@ from tools.support.wire_client import WireClient, details
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
-Script = Callable[[Any, Any], Awaitable[Message]]
+type Script = Callable[[Any, Any], Awaitable[Message]]
 
 
 class ScriptedLeader:
@@ -187,7 +187,7 @@ async def follower(tmp_path: Path) -> AsyncIterator[tuple[WireClient, ScriptedLe
         yield both
 
 
-Follower = tuple[WireClient, ScriptedLeader]
+type Follower = tuple[WireClient, ScriptedLeader]
 in_batches = pytest.mark.parametrize("follower", ["batches"], indirect=True)
 as_single_calls = pytest.mark.parametrize("follower", ["older leader"], indirect=True)
 

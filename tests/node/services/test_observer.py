@@ -18,7 +18,7 @@ from tests.support.node.served import failure
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
-Context = grpc.aio.ServicerContext[bytes, bytes]
+type Context = grpc.aio.ServicerContext[bytes, bytes]
 
 
 class Scripted:

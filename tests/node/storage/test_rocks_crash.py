@@ -26,7 +26,7 @@ pytestmark = pytest.mark.slow
 WRITER = Path(__file__).with_name("writer.py")
 WRITES, SYNCED = 200, 150
 
-Damage = Callable[[bytes], bytes]
+type Damage = Callable[[bytes], bytes]
 
 
 def run_writer(*arguments: object) -> None:

@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.disk]
 
 # Comparison with a model.
 
-Event = tuple[int, str, bytes, bytes | None, bytes | None]
+type Event = tuple[int, str, bytes, bytes | None, bytes | None]
 
 
 def random_operations(source: random.Random) -> list[Operation]:

@@ -16,7 +16,7 @@ import kvorum
 from kvorum import KV, SyncKV, patterns
 from kvorum.patterns.sync import Cache
 
-Function = Callable[..., str]
+type Function = Callable[..., str]
 
 SCALARS = st.sampled_from([None, 1, 1.0, True, "1", b"1", Decimal(1), date(2030, 1, 1), "dict"])
 VALUES = st.recursive(

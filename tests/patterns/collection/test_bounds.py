@@ -20,7 +20,7 @@ from kvorum.patterns import Collection, Index
 from tests.support.seeds import seeds
 
 NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
-Form = Callable[[Any], Any]
+type Form = Callable[[Any], Any]
 
 
 class Size(Enum):

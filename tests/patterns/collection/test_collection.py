@@ -29,7 +29,7 @@ from kvorum.patterns.collection import Catalogs
 from tests.support.client.round_trips import RoundTrips
 from tests.support.cluster.workload import until
 
-Call = Callable[[], Awaitable[object]]
+type Call = Callable[[], Awaitable[object]]
 
 INDEXES = {
     "email": Unique(lambda user: user["email"].casefold() if "email" in user else None),

@@ -127,7 +127,7 @@ WRITES = [
     Program.replace_running_schedule,
     Program.write_others,
 ]
-Step = tuple[Callable[[Program, str, int], Awaitable[None]], str, int]
+type Step = tuple[Callable[[Program, str, int], Awaitable[None]], str, int]
 STEPS = st.tuples(st.sampled_from(WRITES), st.sampled_from(NAMES), st.integers(0, 5))
 
 

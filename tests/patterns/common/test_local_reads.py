@@ -12,7 +12,7 @@ from kvorum.patterns import sync as patterns
 from kvorum.testing import advance
 from kvorum.toolkit import DECLINED
 
-Meanwhile = Callable[[str, Callable[[], object]], None]
+type Meanwhile = Callable[[str, Callable[[], object]], None]
 
 
 @pytest.fixture

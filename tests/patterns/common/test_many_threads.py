@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import count
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 from pydantic import BaseModel, model_validator
@@ -16,8 +16,6 @@ from kvorum import Conflict, SyncKV, SyncTransaction, UniqueViolation
 from kvorum.codecs import JSON, Codec
 from kvorum.patterns import sync as patterns
 from tests.support.client.targets import on_every_kind
-
-T = TypeVar("T")
 
 THREADS, ROUNDS = 8, 5
 CALLS = THREADS * ROUNDS
@@ -33,7 +31,7 @@ def frequent_switches() -> Iterator[None]:
     sys.setswitchinterval(before)
 
 
-def in_threads(work: Callable[[int], T]) -> list[T]:
+def in_threads[T](work: Callable[[int], T]) -> list[T]:
     """Call the function with each number below CALLS, and return the results in this order."""
     start = threading.Barrier(THREADS, timeout=60)
 
@@ -48,7 +46,7 @@ def in_threads(work: Callable[[int], T]) -> list[T]:
 def test_usual_calls_stay_in_the_calling_thread(sync_kv: SyncKV) -> None:
     threads = set()
 
-    def noting(function: Callable[[Any], T]) -> Callable[[Any], T]:
+    def noting[T](function: Callable[[Any], T]) -> Callable[[Any], T]:
         def call(value: Any) -> T:
             threads.add(threading.get_ident())
             return function(value)

@@ -23,7 +23,7 @@ from tests.integrations import django_site
 from tests.support.client.jobs import finish, take
 from tests.support.node.secured import secured_node
 
-Use = Callable[[KV, KV, str], Awaitable[None]]
+type Use = Callable[[KV, KV, str], Awaitable[None]]
 """Gets a store that may write the pattern, one that may read it, and the name."""
 
 

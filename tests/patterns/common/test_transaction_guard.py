@@ -17,7 +17,7 @@ from kvorum.integrations.cachelib import KvorumCache
 from kvorum.integrations.shared_store import close_shared_stores, shared_store
 from kvorum.patterns import sync
 
-Use = Callable[[Any, Any], Any]
+type Use = Callable[[Any, Any], Any]
 """Makes a call with a store and its module of patterns."""
 
 REFUSED: dict[str, Use] = {

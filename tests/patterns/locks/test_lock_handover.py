@@ -46,8 +46,8 @@ def hold_in_thread(*arguments):
     threading.Thread(target=hold, args=arguments, daemon=True).start()
 """
 
-Process = subprocess.Popen[str]
-Start = Callable[..., Process]
+type Process = subprocess.Popen[str]
+type Start = Callable[..., Process]
 
 
 @pytest.fixture

@@ -25,7 +25,7 @@ from kvorum.errors import KvorumError, NotLeader
 from kvorumpb.v1.command_pb2 import OperationResult, TransactionResult
 from kvorumpb.v1.kv_pb2 import Call, CallPart, Leadership, Reply, SessionRequest, SessionResponse
 
-Script = Callable[[Call], Reply | KvorumError | None]
+type Script = Callable[[Call], Reply | KvorumError | None]
 """Returns the answer to a call: a reply, an error, or None for no answer."""
 
 
@@ -254,7 +254,7 @@ class FakeNode:
         return NotLeader("this node does not lead")
 
 
-Nodes = tuple[FakeNode, FakeNode, FakeNode]
+type Nodes = tuple[FakeNode, FakeNode, FakeNode]
 
 
 def target_of(*nodes: FakeNode) -> str:

@@ -33,8 +33,8 @@ from kvorumpb.v1.watch_pb2 import (
 from tests.support.client.fake_server import FakeNode
 from tools.support.port_forwards import forwarding
 
-WatchScript = Callable[[BeginWatch], "Sequence[WatchUpdate | KvorumError]"]
-Context = grpc.aio.ServicerContext[WatchRequest, WatchResponse]
+type WatchScript = Callable[[BeginWatch], Sequence[WatchUpdate | KvorumError]]
+type Context = grpc.aio.ServicerContext[WatchRequest, WatchResponse]
 
 
 def begun(revision: int) -> WatchUpdate:

@@ -8,7 +8,7 @@ import pytest
 from kvorum import KV
 from kvorum_node.group.log_clock import LogClock
 
-StopClock = Callable[[datetime], None]
+type StopClock = Callable[[datetime], None]
 
 
 async def log_time(kv: KV) -> datetime:

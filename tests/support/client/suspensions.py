@@ -11,10 +11,10 @@ from typing import Any, Literal
 
 import anyio
 
-Means = Literal["task", "scope"]
+type Means = Literal["task", "scope"]
 """`Task.cancel` interrupts one `await`. A scope of anyio also interrupts every further one."""
 
-Program = Coroutine[Any, Any, object]
+type Program = Coroutine[Any, Any, object]
 
 _on_moment: ContextVar[Callable[[], None] | None] = ContextVar("_on_moment", default=None)
 

@@ -7,14 +7,14 @@ import shutil
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Final, NoReturn, TypeAlias
+from typing import Any, Final, NoReturn
 
 import pytest
 import yaml
 
 from tests.support.pages import joined
 
-Object: TypeAlias = dict[str, Any]
+type Object = dict[str, Any]
 """A Kubernetes object, as read from YAML."""
 
 KUBERNETES: Final = Path(__file__).parents[3] / "deploy/kubernetes"

@@ -13,7 +13,7 @@ The time advances only with `tick`.
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from kvorum_node.group.driver import LOG_MAX_ENTRIES, Driver
 from kvorum_node.group.group import Group, GroupListener
@@ -39,8 +39,6 @@ from tests.support.raft.raft_messages import accepted, vote
 
 GROUP = GroupId(1)
 NEVER_SECONDS = 3600.0
-
-MessageT = TypeVar("MessageT", bound=Message)
 
 
 async def no_way(peer: NodeId, header: Header, chunks: AsyncIterator[Chunk]) -> Index:
@@ -222,14 +220,14 @@ class DrivenNode(GroupListener):
         for message in messages:
             self.driver.receive(GROUP, message)
 
-    async def said(
+    async def said[MessageT: Message](
         self, kind: type[MessageT], where: Callable[[MessageT], bool] = lambda _: True
     ) -> MessageT:
         """Wait until a message of this kind was sent, and return the first one."""
         await eventually(lambda: self.has_said(kind, where))
         return next(one for one in self.sent if isinstance(one, kind) and where(one))
 
-    def has_said(
+    def has_said[MessageT: Message](
         self, kind: type[MessageT], where: Callable[[MessageT], bool] = lambda _: True
     ) -> bool:
         return any(isinstance(one, kind) and where(one) for one in self.sent)

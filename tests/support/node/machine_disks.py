@@ -3,7 +3,6 @@
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TypeAlias
 
 from kvorum_node.raft.types import GroupId
 from kvorum_node.storage.engine import Batch, Engine, Family
@@ -58,7 +57,7 @@ class RocksDisk:
         self.engine: Engine = RocksEngine.open(self._state, Role.STATE)
 
 
-Disk: TypeAlias = MemoryDisk | RocksDisk
+type Disk = MemoryDisk | RocksDisk
 
 
 class CountingEngine(MemoryEngine):

@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager, suppress
 from itertools import count
-from typing import TypeVar
 
 from kvorum.errors import KvorumError, OutcomeUnknown, Unavailable
 from kvorum_node.machine import Machine
@@ -24,8 +23,6 @@ from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.node.node_group import Member, NodeGroup
 from tools.support.commands import add
 from tools.support.ledger import Ledger
-
-T = TypeVar("T")
 
 
 def running(nodes: NodeGroup) -> list[Member]:
@@ -59,7 +56,7 @@ def holders(nodes: NodeGroup, group: int) -> list[int]:
     return [*listed] if agree else []
 
 
-async def result_of(function: Callable[[], T | None]) -> T:
+async def result_of[T](function: Callable[[], T | None]) -> T:
     """Wait until the function returns a true value, and return it."""
     await eventually(function)
     result = function()

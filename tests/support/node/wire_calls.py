@@ -15,7 +15,7 @@ from kvorumpb.v1 import kv_pb2, namespace_pb2, watch_pb2
 from tests.support.eventually import DEADLINE_SECONDS
 from tools.support.wire_client import WireClient
 
-Metadata = tuple[tuple[str, str], ...]
+type Metadata = tuple[tuple[str, str], ...]
 
 
 def in_namespace(reference: str) -> Metadata:

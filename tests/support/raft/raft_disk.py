@@ -138,4 +138,4 @@ class Disk:
         ]
 
 
-_Contents = tuple[Snapshot, tuple[Entry, ...], HardState]
+type _Contents = tuple[Snapshot, tuple[Entry, ...], HardState]

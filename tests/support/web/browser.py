@@ -139,5 +139,5 @@ class Tab:
         assert self.complaints == []
 
 
-Visit = Callable[..., Awaitable[Tab]]
+type Visit = Callable[..., Awaitable[Tab]]
 """The type of the fixture `visit`."""

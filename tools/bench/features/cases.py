@@ -8,9 +8,9 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
-Calls: TypeAlias = Mapping[str, Callable[[int], Any]]
+type Calls = Mapping[str, Callable[[int], Any]]
 """By the name of the case. The argument is a new number. `before NAME` runs outside the timing."""
 
 LARGE_SHARE: Final = 0.1

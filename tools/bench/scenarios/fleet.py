@@ -36,7 +36,7 @@ from tools.bench.web_workers import Fleet, Worker
 
 NAMESPACE: Final = "shop"
 
-Measure = Callable[[str, float], Awaitable[Figure]]
+type Measure = Callable[[str, float], Awaitable[Figure]]
 """Lets all clients repeat a call for some seconds."""
 
 

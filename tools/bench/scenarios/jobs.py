@@ -48,7 +48,7 @@ QUEUES: Final = {
 """The store, and how many jobs the worker runs at a time."""
 PEERS: Final = dict.fromkeys(("RQ Worker", "RQ SimpleWorker"), ("rq", "redis-server"))
 
-Put = Callable[[int | None], object]
+type Put = Callable[[int | None], object]
 
 
 def connect(stack: ExitStack, name: str, address: str, slots: int) -> tuple[Put, list[str]]:

@@ -35,7 +35,7 @@ Project = Annotated[
     Path,
     Option(help="A folder in which npm has installed kvorum, and for --etcd etcd3.", exists=True),
 ]
-Client = Callable[[str, int, float], Awaitable[Figure]]
+type Client = Callable[[str, int, float], Awaitable[Figure]]
 """Measures the call with this name, with a number of calls in flight, for some seconds."""
 
 

@@ -35,7 +35,7 @@ IDLE_BYTES: Final = 10_000
 """An idle store writes less than this in a second."""
 HISTORIES_SECONDS: Final = (5, 3600)
 
-Uses = AsyncGenerator[object]
+type Uses = AsyncGenerator[object]
 """Each step uses a pattern once."""
 
 

@@ -256,7 +256,7 @@ async def sweeps_and_compaction(store: Store) -> None:
     await store.measure(work())
 
 
-Case = Callable[[Store], Awaitable[None]]
+type Case = Callable[[Store], Awaitable[None]]
 
 CASES: Sequence[Case] = (
     read_over_tombstones,

@@ -35,8 +35,8 @@ PEERS: Final = {"Redis": ("redis", "redis-server"), "etcd": ("--etcd",)}
 SIZES: Final = {"20 B": 20, "20 kB": 20_000}
 WRITERS: Final = 8
 
-Append = Callable[[bytes], Awaitable[object]]
-Notify = Callable[[], object]
+type Append = Callable[[bytes], Awaitable[object]]
+type Notify = Callable[[], object]
 
 
 @dataclass(frozen=True, slots=True)

@@ -53,8 +53,8 @@ from tools.sim.world.scheduler import MILLISECOND, Scheduler
 PATIENCE_TICKS: Final = (3, 8, 20, 60)
 MOST_ATTEMPTS: Final = 8
 
-_Write = PutRequest | DeleteRequest | TxnRequest
-_Read = GetRequest | ListRequest
+type _Write = PutRequest | DeleteRequest | TxnRequest
+type _Read = GetRequest | ListRequest
 
 
 @dataclass(slots=True, eq=False)

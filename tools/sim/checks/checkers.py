@@ -25,8 +25,8 @@ from dataclasses import dataclass
 from kvorum_node.raft.quorum import majority
 from kvorum_node.raft.types import Entry, HardState, Index, NodeId, Term, node_name
 
-Report = Callable[[str], None]
-Voters = frozenset[NodeId]
+type Report = Callable[[str], None]
+type Voters = frozenset[NodeId]
 
 
 class OneLeaderATerm:

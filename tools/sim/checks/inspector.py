@@ -56,7 +56,7 @@ from tools.sim.checks.oracle import AppliedState, Oracle
 from tools.sim.world.disk import Change, Disk
 from tools.sim.world.host import Host
 
-Report = Callable[[str], None]
+type Report = Callable[[str], None]
 
 NEVER = Index(0)
 NO_TERM = Term(0)

@@ -44,10 +44,10 @@ from tools.model.cells import Lease
 from tools.model.store import Cell, Cells, Limits, Model, for_retries, within, without_numbers
 from tools.sim.actors.calls import APART_BYTES
 
-Report = Callable[[str], None]
-Identity = bytes | tuple[int, int]
+type Report = Callable[[str], None]
+type Identity = bytes | tuple[int, int]
 """The identity of a write: its client ID and number. Without an origin, the encoded transaction."""
-Fits = Callable[[TransactionResult], bool]
+type Fits = Callable[[TransactionResult], bool]
 
 
 class Floor(NamedTuple):

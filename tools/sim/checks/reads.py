@@ -14,8 +14,6 @@ a late answer is created as soon as the state has a record that had expired when
 All nodes get additional reads while a record is overdue (machine/overdue.py).
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial

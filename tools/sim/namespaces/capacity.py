@@ -6,8 +6,6 @@ that is founded on it, because no placement can foresee how large a new group be
 can therefore fill a disk, and every alarm is a violation.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from kvorum.limits import MIB

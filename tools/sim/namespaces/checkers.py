@@ -16,7 +16,7 @@ from kvorum_node.raft.types import Entry, EntryKind, GroupId, Index, NodeId, nod
 from kvorumpb.v1.command_pb2 import CommandBatch
 from kvorumpb.v1.namespace_pb2 import CatalogueGroup
 
-Report = Callable[[str], None]
+type Report = Callable[[str], None]
 
 _STAGES = ("joining", "active", "leaving", "gone")
 

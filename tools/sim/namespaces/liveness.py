@@ -1,7 +1,5 @@
 """The placement that a healed cluster must reach. The rules do not use namespaces/placement.py."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable
 from typing import TYPE_CHECKING
 

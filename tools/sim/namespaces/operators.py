@@ -5,8 +5,6 @@ and again. They do not wait for answers, so their requests overlap, and the netw
 They add nodes, and remove them as `kvorum member remove` does.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine, Iterable
 from functools import partial

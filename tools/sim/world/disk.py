@@ -12,15 +12,14 @@ them, and tests/node/storage checks this.
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from random import Random
-from typing import TypeAlias
 
 from kvorum.errors import StorageError
 from kvorum_node.storage.engine import Batch, Family, FileHold, RowKey
 
-Change: TypeAlias = tuple[bytes, bytes | None]
+type Change = tuple[bytes, bytes | None]
 """A key, which begins with the tag of its family, and its new value. None deletes the key."""
 
-Watch = Callable[[Sequence[Change]], None]
+type Watch = Callable[[Sequence[Change]], None]
 
 
 class Disk:

@@ -1,7 +1,5 @@
 """A simulated machine: disks, clocks that can be wrong, and at most one process (process.py)."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import partial

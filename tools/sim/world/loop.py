@@ -17,9 +17,7 @@ from contextlib import contextmanager
 from contextvars import Context
 from functools import partial
 from heapq import heappop, heappush
-from typing import Any, Protocol, TypeVar, cast
-
-T = TypeVar("T")
+from typing import Any, Protocol, cast
 
 
 class Surroundings(Protocol):
@@ -130,7 +128,7 @@ class NodeLoop:
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self._self)
 
-    def create_task(
+    def create_task[T](
         self,
         coroutine: Coroutine[Any, Any, T],
         *,
@@ -176,7 +174,7 @@ class NodeLoop:
             self._surroundings.timer_set(when)
         return handle
 
-    def run_in_executor(
+    def run_in_executor[T](
         self, executor: Executor | None, function: Callable[..., T], *arguments: Any
     ) -> asyncio.Future[T]:
         future = self.create_future()

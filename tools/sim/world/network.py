@@ -12,8 +12,8 @@ from typing import Any
 
 from tools.sim.world.scheduler import MILLISECOND, SECOND, Scheduler
 
-Link = tuple[int, int]
-Deliver = Callable[[Any], None]
+type Link = tuple[int, int]
+type Deliver = Callable[[Any], None]
 
 
 class Network:

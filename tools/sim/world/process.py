@@ -9,8 +9,6 @@ from the seed when the process runs. A crash closes the disks before it cancels 
 last actions of these tasks have no effect.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import ExitStack, suppress

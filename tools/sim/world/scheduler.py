@@ -12,7 +12,7 @@ from typing import Any, Final
 MILLISECOND: Final = 1_000
 SECOND: Final = 1_000_000
 
-Action = Callable[..., None]
+type Action = Callable[..., None]
 
 
 class Scheduler:

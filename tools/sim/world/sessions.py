@@ -11,8 +11,6 @@ another time, so a node can get calls long after their caller has given up the s
 Nodes refuse to relay streams.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence

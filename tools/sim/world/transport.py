@@ -1,7 +1,5 @@
 """The transport of a simulated process. It replaces peers/transport.py and services/peers.py."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import grpc.aio
 
@@ -23,9 +23,7 @@ from kvorum._base.platform.clocks import monotonic
 from kvorum._base.platform.poller import prepare_poller
 from kvorum._base.security.connection import Security
 
-C = TypeVar("C")
-
-Dial = Callable[..., grpc.aio.Channel]
+type Dial = Callable[..., grpc.aio.Channel]
 """Replaces `connect` in the simulator. For sessions, a channel needs only `get_state`, `close`, and
 `stream_stream` with the `SessionRpc` of _transport/session/stream.py."""
 
@@ -147,7 +145,7 @@ def _connect_async(
     return cast("grpc.aio.Channel", TokenChannel(channel, security, spare))
 
 
-def _connect(
+def _connect[C](
     address: str,
     addresses: Addresses,
     security: Security | None,

@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from itertools import compress
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 import grpc.aio
 from google.protobuf.message import Message
@@ -29,9 +29,6 @@ from kvorum._base.security.connection import Security
 from kvorum._base.security.diagnosis import explain_failure
 from kvorum.errors import Closed, DeadlineExceeded, KvorumError, NoNodeReachable, Unavailable
 from kvorumpb.v1 import cluster_pb2
-
-RequestT = TypeVar("RequestT", bound=Message)
-ResponseT = TypeVar("ResponseT", bound=Message)
 
 STATUS_TIMEOUT_SECONDS: Final = 2.0
 MEMBERSHIP_TIMEOUT_SECONDS: Final = 30.0
@@ -242,7 +239,7 @@ class ClusterClient:
         members = [member.address for member in best.members if member.address]
         self._cluster.set_members(members if is_of_all_members else members + self._cluster.members)
 
-    async def _call_leader(
+    async def _call_leader[RequestT: Message, ResponseT: Message](
         self,
         method: str,
         request: RequestT,
@@ -312,7 +309,7 @@ class ClusterClient:
             timeout=timeout,
         )
 
-    async def _call(
+    async def _call[RequestT: Message, ResponseT: Message](
         self,
         node: str | Route,
         method: str,

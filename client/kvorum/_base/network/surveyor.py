@@ -20,7 +20,7 @@ from kvorum.errors import KvorumError, NoNodeReachable
 Outcome = Status | KvorumError
 
 
-Ask = Callable[[Route], Awaitable[Status]]
+type Ask = Callable[[Route], Awaitable[Status]]
 
 
 async def survey_nodes(

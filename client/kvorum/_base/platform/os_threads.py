@@ -13,16 +13,13 @@ from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from contextlib import ExitStack
 from functools import cache, partial
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final
 from weakref import WeakSet, finalize, ref
 
 from kvorum._base.platform.clocks import monotonic
 from kvorum._base.platform.greenlets import active_gevent, original, run_hub_of_thread
 from kvorum._base.platform.primitives import RLock, SimpleQueue, new_lock
 from kvorum._base.platform.process_stamp import ProcessStamp
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _running: Final[dict[int, OSThread]] = {}
 """The threads that were started under gevent, by their IDs. `threading` does not know them."""
@@ -112,7 +109,7 @@ class WorkerThread(Executor):
             self._thread = thread
         self._work.put(work)
 
-    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         future: Future[T] = _SharedFuture()
         self.post(partial(_complete, future, partial(fn, *args, **kwargs)))
         return future
@@ -235,14 +232,14 @@ def _selector_without_gevent() -> Any:
 
 
 class _ThreadPerFunction(Executor):
-    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         future: Future[T] = _SharedFuture()
         work = partial(_complete, future, partial(fn, *args, **kwargs))
         OSThread(work, "kvorum executor").start()
         return future
 
 
-class _SharedFuture(Future[T]):
+class _SharedFuture[T](Future[T]):
     """A future that two threads use. Its lock is one of the operating system, also under gevent."""
 
     def __init__(self) -> None:
@@ -250,7 +247,7 @@ class _SharedFuture(Future[T]):
         self._condition = threading.Condition(RLock())
 
 
-def _complete(future: Future[T], function: Callable[[], T]) -> None:
+def _complete[T](future: Future[T], function: Callable[[], T]) -> None:
     if future.set_running_or_notify_cancel():
         try:
             future.set_result(function())

@@ -6,9 +6,6 @@ report the fork, because uWSGI runs none by default. A stamp therefore compares 
 
 from collections.abc import Callable
 from os import getpid
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
 class ProcessStamp:
@@ -24,7 +21,7 @@ class ProcessStamp:
         return self._pid != getpid()
 
 
-class PerProcess(Generic[T]):
+class PerProcess[T]:
     """A value that each process creates for itself. All threads of a process get the same one."""
 
     def __init__(self, create: Callable[[], T]) -> None:

@@ -13,7 +13,7 @@ from typing import Final
 from kvorum._base.platform import system
 from kvorum._base.platform.primitives import thread_id
 
-Handler = Callable[[int, FrameType | None], object]
+type Handler = Callable[[int, FrameType | None], object]
 
 _handlers: Final[list[tuple[int, Handler]]] = []
 _blocked_for_fork: Final[set[int]] = set()

@@ -9,15 +9,13 @@ useless, because one stream carries the calls of many requests. kvorum has its o
 import inspect
 import sys
 from collections.abc import Callable
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 import grpc
 import grpc.aio
 
-F = TypeVar("F", bound=Callable[..., object])
 
-
-def _defined_in(module: str, name: str, public: F) -> F:
+def _defined_in[F: Callable[..., object]](module: str, name: str, public: F) -> F:
     """Return the original of a function of grpc.aio, or `public` if gRPC has moved the original.
 
     The wrappers of OpenTelemetry do not refer to the functions that they replace.

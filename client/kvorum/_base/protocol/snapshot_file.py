@@ -32,7 +32,7 @@ import struct
 from collections.abc import Iterator
 from dataclasses import dataclass
 from hashlib import blake2b
-from typing import BinaryIO, Final, NamedTuple, TypeVar
+from typing import BinaryIO, Final, NamedTuple
 from zlib import crc32
 
 from google.protobuf.message import DecodeError, Message
@@ -70,8 +70,6 @@ _END: Final = b"E"
 _MAX_GROUP: Final = 2**32 - 2
 
 _BEGINNING_BYTES: Final = len(MAGIC) + _FORMAT.size
-
-MessageT = TypeVar("MessageT", bound=Message)
 
 
 class SnapshotFileDamaged(KvorumError):
@@ -343,7 +341,7 @@ class SnapshotFile:
             raise self._incomplete()
         return data
 
-    def _parse(self, message: MessageT, payload: bytes) -> MessageT:
+    def _parse[MessageT: Message](self, message: MessageT, payload: bytes) -> MessageT:
         try:
             message.ParseFromString(payload)
         except DecodeError:

@@ -14,6 +14,12 @@
 Programs use `kvorum.TLS`. Everything else is internal.
 """
 
+import os
+from collections.abc import Callable
+
 from kvorum._base.security.tls import TLS
 
-__all__ = ["TLS"]
+__all__ = ["TLS", "TokenSource"]
+
+type TokenSource = str | os.PathLike[str] | Callable[[], str]
+"""A token, the path of a file that contains one, or a function that returns one."""

@@ -13,7 +13,7 @@ import json
 import logging
 import os
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -21,14 +21,11 @@ from typing import Final
 import grpc
 
 from kvorum._base.protocol.bounded_input import read_settings_file
+from kvorum._base.security import TLS, TokenSource
 from kvorum._base.security.files import Files, Reloader, load_files
-from kvorum._base.security.tls import TLS
 from kvorum.errors import InvalidArgument, InvalidToken
 
-TokenSource = str | os.PathLike[str] | Callable[[], str]
-"""A token, the path of a file that contains one, or a function that returns one."""
-
-_Metadata = tuple[tuple[str, str], ...]
+type _Metadata = tuple[tuple[str, str], ...]
 
 _ON: Final = frozenset({"1", "true", "yes", "on", "required"})
 _OFF: Final = frozenset({"", "0", "false", "no", "off", "optional"})

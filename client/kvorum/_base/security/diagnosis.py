@@ -4,7 +4,7 @@ import asyncio
 import ssl
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 from grpc import StatusCode
 from grpc.aio import AioRpcError
@@ -23,10 +23,8 @@ _LOOK_SECONDS: Final = 1.0
 _READ_BYTES: Final = 65_536
 _HTTP2_PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0"
 
-ErrorT = TypeVar("ErrorT", bound=BaseException | None)
 
-
-async def explain_failure(
+async def explain_failure[ErrorT: BaseException | None](
     address: str, security: Security, error: ErrorT
 ) -> ErrorT | ConnectionError:
     """Return why the connection failed, or `error` if there is no better explanation.

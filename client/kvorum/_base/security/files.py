@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from time import monotonic
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import grpc
 
@@ -84,10 +84,7 @@ def require_valid_now(path: object, not_before: datetime, not_after: datetime) -
         raise CertificateInvalid(f"{path} expired at {not_after}")
 
 
-FilesT = TypeVar("FilesT", bound=Files)
-
-
-class Reloader(Generic[FilesT]):
+class Reloader[FilesT: Files]:
     """Keeps the last usable content of the files. Any thread can use it."""
 
     def __init__(

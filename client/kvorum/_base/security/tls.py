@@ -11,7 +11,7 @@ from pathlib import Path
 from kvorum._base.protocol.bounded_input import read_settings_file
 from kvorum.errors import CertificateInvalid
 
-_PathLike = str | os.PathLike[str]
+type _PathLike = str | os.PathLike[str]
 
 _NOT_IN_PEM = bytes((0, *range(128, 256)))
 

@@ -17,16 +17,13 @@ from contextlib import AbstractAsyncContextManager
 from contextvars import ContextVar
 from functools import partial
 from types import TracebackType
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from kvorum._base.platform.greenlets import caller_id
 from kvorum._base.platform.process_stamp import ProcessStamp
 from kvorum._base.threads.caller import run_for
 from kvorum._base.threads.loop_thread import LoopThread
 from kvorum._base.threads.together import stay_alone
-
-T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., Any])
 
 _looked_up: Final[ContextVar[Callable[[], Any]]] = ContextVar("_looked_up", default=lambda: None)
 """A weak reference to the result of the caller's last lookup of an `__exit__`."""
@@ -104,7 +101,7 @@ class Block:
             await self._leave(KeyboardInterrupt, KeyboardInterrupt(), None)
 
 
-def enter(thread: LoopThread, manager: AbstractAsyncContextManager[T, Any]) -> T:
+def enter[T](thread: LoopThread, manager: AbstractAsyncContextManager[T, Any]) -> T:
     """Enter an asynchronous context manager in the event loop. Call this in `__enter__`."""
     statement = _looked_up.get()
     # No variable may refer to the result of the lookup: a stored traceback would keep it alive.
@@ -117,7 +114,7 @@ def enter(thread: LoopThread, manager: AbstractAsyncContextManager[T, Any]) -> T
     return entered
 
 
-def exit_method(function: F) -> F:
+def exit_method[F: Callable[..., Any]](function: F) -> F:
     """Decorate `__exit__`, so that a block also ends if Ctrl-C prevents the call of `__exit__`.
 
     The object needs the attributes `_kv`, its `SyncKV`, and `_inner`, its asynchronous context

@@ -8,13 +8,11 @@ move.
 import asyncio
 from collections.abc import Awaitable, Callable, Generator
 from contextvars import ContextVar
-from typing import Any, Final, Generic, TypeVar, cast
+from typing import Any, Final, cast
 from weakref import ref
 
 from kvorum._base.platform.greenlets import Mailbox
 from kvorum.errors import Closed
-
-T = TypeVar("T")
 
 _served: Final[ContextVar[tuple[ref[asyncio.Task[Any]], int] | None]] = ContextVar(
     "_served", default=None
@@ -44,7 +42,7 @@ def run_in_caller(function: Callable[[], None]) -> None:
         box.put(function)
 
 
-def start_in_caller(work: Awaitable[T], run_in_loop: Callable[[Awaitable[T]], T]) -> T:
+def start_in_caller[T](work: Awaitable[T], run_in_loop: Callable[[Awaitable[T]], T]) -> T:
     """Run the work in this thread until it awaits `enter_event_loop`, and the rest in the loop.
 
     If the event loop has ended, `enter_event_loop` raises `Closed`, and the work continues here.
@@ -76,7 +74,7 @@ async def enter_event_loop() -> None:
         await asyncio.sleep(0)
 
 
-class _Rest(Generic[T]):
+class _Rest[T]:
     """A coroutine that has begun. `await` refuses the coroutine itself."""
 
     def __init__(self, steps: Generator[Any, Any, T]) -> None:
@@ -88,7 +86,7 @@ class _Rest(Generic[T]):
         return self._steps
 
 
-async def run_for(thread: int, work: Callable[[], Awaitable[T]]) -> T:
+async def run_for[T](thread: int, work: Callable[[], Awaitable[T]]) -> T:
     """Remember that the current task runs for this thread, and do the work."""
     task = asyncio.current_task()
     assert task is not None  # noqa: S101 - a coroutine that runs has one

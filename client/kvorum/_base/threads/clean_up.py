@@ -6,11 +6,9 @@ of anyio, which Starlette uses, interrupts every `await` until the scope has end
 
 import asyncio
 from collections.abc import Coroutine
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kvorum._base.threads.transaction_guard import outside_transaction
-
-T = TypeVar("T")
 
 _WAIT_SECONDS: Final = 2.0
 
@@ -18,12 +16,12 @@ _owners: Final[dict[asyncio.Task[Any], tuple[object, ...]]] = {}
 """The running work of all event loops. An event loop has only weak references to its tasks."""
 
 
-async def clean_up(work: Coroutine[Any, Any, T], *owners: object) -> T:
+async def clean_up[T](work: Coroutine[Any, Any, T], *owners: object) -> T:
     """Return the result of the work. If the caller is cancelled, the work continues without it."""
     return await asyncio.shield(start_clean_up(work, *owners))
 
 
-def start_clean_up(work: Coroutine[Any, Any, T], *owners: object) -> asyncio.Task[T]:
+def start_clean_up[T](work: Coroutine[Any, Any, T], *owners: object) -> asyncio.Task[T]:
     """Start the work. `running_for` finds it by each of its owners."""
     with outside_transaction():  # A body may release a lock that was acquired before it.
         task = asyncio.get_running_loop().create_task(work, name="kvorum clean-up")

@@ -7,7 +7,7 @@ from contextlib import suppress
 from contextvars import Context, ContextVar
 from functools import partial
 from threading import get_ident
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from kvorum._base.platform import forks
 from kvorum._base.platform.greenlets import Mailbox, Mutex, caller_id, from_any_thread, mailbox
@@ -19,8 +19,6 @@ from kvorum._base.threads.caller import run_for, start_in_caller, waits_at
 from kvorum._base.threads.together import joinable
 from kvorum._base.threads.transaction_guard import outside_transaction
 from kvorum.errors import Closed, InvalidArgument
-
-T = TypeVar("T")
 
 _STREAM_END_SECONDS: Final = 1.0
 """How long gRPC's own tasks may take to end after the store is closed."""
@@ -72,7 +70,7 @@ class LoopThread:
         if self._stopped:
             raise Closed("the store is closed")
 
-    def run_here(self, work: Coroutine[Any, Any, T]) -> T:
+    def run_here[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Begin the work in the calling thread, and return or raise its result.
 
         The calls of a store for threads do not suspend it: outside of the event loop, they block
@@ -83,7 +81,7 @@ class LoopThread:
             return self.call(work)
         return start_in_caller(work, lambda rest: self.call(run_for(caller_id(), lambda: rest)))
 
-    def call(self, coroutine: Coroutine[Any, Any, T], box: Mailbox | None = None) -> T:
+    def call[T](self, coroutine: Coroutine[Any, Any, T], box: Mailbox | None = None) -> T:
         """Run the coroutine in the event loop, and return or raise its result.
 
         While the caller waits, it runs the functions that are put into `box`. If the caller is
@@ -106,7 +104,7 @@ class LoopThread:
                 forks.prepare_for_unannounced_fork()
         return request.result()
 
-    def submit(self, coroutine: Coroutine[Any, Any, T]) -> Future[T]:
+    def submit[T](self, coroutine: Coroutine[Any, Any, T]) -> Future[T]:
         """Start the coroutine in the event loop, and return its future.
 
         Raises `Closed` after a stop, and `InvalidArgument` in the event loop itself: a caller that
@@ -229,7 +227,7 @@ def _is_of_stream(task: asyncio.Task[Any]) -> bool:
     return getattr(task.get_coro(), "__qualname__", "").startswith("_AioCall.")
 
 
-class _Request(Generic[T]):
+class _Request[T]:
     """A coroutine of another thread. `ended` is called in the event loop, with this object."""
 
     __slots__ = ("_ended", "_task", "coroutine")
@@ -267,7 +265,7 @@ class _Request(Generic[T]):
         self._ended(self)
 
 
-def _complete(future: Future[T], request: _Request[T]) -> None:
+def _complete[T](future: Future[T], request: _Request[T]) -> None:
     try:
         outcome = partial(future.set_result, request.result())
     except CancelledError:

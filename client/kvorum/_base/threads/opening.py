@@ -2,14 +2,12 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from kvorum._base.threads.loop_thread import LoopThread
 
-T = TypeVar("T")
 
-
-async def open_in(thread: LoopThread, opener: Callable[[], Awaitable[T]]) -> T:
+async def open_in[T](thread: LoopThread, opener: Callable[[], Awaitable[T]]) -> T:
     """Return the result of `opener`, which is None or has a coroutine method `close`.
 
     After an error, the caller has to stop the thread. That waits until a late result is closed.

@@ -27,15 +27,13 @@ from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import CancelledError
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kvorum._base.platform.greenlets import Mailbox, caller_id, mailbox
 from kvorum._base.threads.caller import waits_at
 from kvorum.errors import KvorumError
 
-T = TypeVar("T")
-
-Wait = Callable[[Coroutine[Any, Any, None], Mailbox], None]
+type Wait = Callable[[Coroutine[Any, Any, None], Mailbox], None]
 """`LoopThread.call` of one event loop."""
 
 _BATCH_CALLS: Final = 32
@@ -98,7 +96,7 @@ class Together:
         if caller_id() == self._caller:
             self._is_open = False
 
-    def call(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def call[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Like `LoopThread.call`, but run the next functions before the coroutine begins."""
         self._is_open = False
         batch = self._batch

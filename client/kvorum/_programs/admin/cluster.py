@@ -20,8 +20,6 @@ from kvorum._base.network.cluster_client import (
     PAUSE_SECONDS,
     STATUS_TIMEOUT_SECONDS,
     ClusterClient,
-    RequestT,
-    ResponseT,
     attempt_seconds,
     translate,
 )
@@ -50,8 +48,6 @@ __all__ = [
     "TRANSFER_TIMEOUT_SECONDS",
     "VERIFY_TIMEOUT_SECONDS",
     "ClusterAdmin",
-    "RequestT",
-    "ResponseT",
     "Status",
     "Survey",
 ]

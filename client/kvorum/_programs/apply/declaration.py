@@ -19,7 +19,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import typer
 
@@ -37,8 +37,6 @@ from kvorum._programs.cli_base.paths import open_source
 from kvorum.errors import InvalidArgument
 from kvorum.patterns.permissions import prefixes
 from kvorumpb.v1.access_pb2 import AccessRole, AccessToken, Permission
-
-T = TypeVar("T")
 
 MANAGED_BY: Final = "managed-by"
 _INVALID_JSON: Final = "invalid JSON (TOML needs a file name that ends with .toml)"
@@ -323,7 +321,7 @@ def _clear_parts(
     return table
 
 
-def _entries(
+def _entries[T](
     table: dict[str, Any],
     key: str,
     parse: Callable[[str, object, list[str]], T],

@@ -4,7 +4,7 @@ import asyncio
 import os
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, ClassVar, Final, Self, TypeVar
+from typing import TYPE_CHECKING, ClassVar, Final, Self
 
 import kvorum
 from kvorum import limits
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from kvorum._programs.admin.cluster import ClusterAdmin
     from kvorum.opening import Opening
 
-T = TypeVar("T")
 
 TARGET_VARIABLE: Final = "KVORUM_TARGET"
 """The environment variable for the target of all commands."""
@@ -112,7 +111,7 @@ def exported(target: str, namespace: str) -> Iterator[None]:
         put(before)
 
 
-def with_store(
+def with_store[T](
     target: str | None,
     namespace: str | None,
     timeout: float,
@@ -148,7 +147,7 @@ def with_store(
         ) from None
 
 
-def _run_here(store: Opening, work: Callable[[KV], Awaitable[T]]) -> T:
+def _run_here[T](store: Opening, work: Callable[[KV], Awaitable[T]]) -> T:
     async def session() -> T:
         async with store as kv:
             return await work(kv)
@@ -156,7 +155,7 @@ def _run_here(store: Opening, work: Callable[[KV], Awaitable[T]]) -> T:
     return asyncio.run(session())
 
 
-def with_admin(target: str | None, work: Callable[[ClusterAdmin], Awaitable[T]]) -> T:
+def with_admin[T](target: str | None, work: Callable[[ClusterAdmin], Awaitable[T]]) -> T:
     """Run `work` with a connection to the nodes of the cluster."""
     from kvorum._programs.admin.cluster import ClusterAdmin  # noqa: PLC0415 - imports grpc
 
@@ -213,7 +212,7 @@ class OpenStore:
             has_default or not isinstance(parse_target(target), Cluster)
         )
 
-    def run(self, work: Callable[[KV], Awaitable[T]], namespace: str = "") -> T:
+    def run[T](self, work: Callable[[KV], Awaitable[T]], namespace: str = "") -> T:
         """Run `work`. Ctrl-C cancels the work, but does not close the store."""
 
         async def working() -> T:

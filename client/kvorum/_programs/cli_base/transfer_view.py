@@ -6,7 +6,7 @@ Rule of this module: the length of the output does not depend on the number of g
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Generator, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from rich.console import Group, RenderableType
 from rich.progress_bar import ProgressBar
@@ -21,8 +21,7 @@ if TYPE_CHECKING:
     from kvorum._programs.admin.cluster import ClusterAdmin, Status
     from kvorumpb.v1.cluster_pb2 import TransferStatus
 
-T = TypeVar("T")
-Look: TypeAlias = Callable[[], Awaitable[Collection["Status | None"]]]
+type Look = Callable[[], Awaitable[Collection[Status | None]]]
 """Asks all nodes for their status."""
 
 LOOK_SECONDS: Final = 1.0
@@ -63,7 +62,7 @@ class Waiting:
         bars = _table(self._transfers, has_bars=True) if self._transfers else ()
         self.spinner.update(Group(text, *bars))
 
-    async def during(
+    async def during[T](
         self, work: Awaitable[T], look: Look, *, member: str = "", namespace: str = ""
     ) -> T:
         """Show the transfers until the work has ended: all, or those of a member or namespace."""

@@ -44,7 +44,7 @@ STATIC_PATH: Final = "/static"
 _HOST: Final = re.compile(r"(?:\[(?P<v6>[0-9a-f:.]+)\]|(?P<name>[a-z0-9._-]+))(?::(?P<port>\d+))?")
 _READING: Final = ("GET", "HEAD")
 
-Refusal = Callable[[int, str, str], Response]
+type Refusal = Callable[[int, str, str], Response]
 """Returns the page for a status code, a title and an explanation."""
 
 

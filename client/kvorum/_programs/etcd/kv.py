@@ -3,7 +3,6 @@
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
 
 from kvorum._programs.etcd import revisions
 from kvorum._programs.etcd.caller import Caller
@@ -14,8 +13,6 @@ from kvorum._programs.etcd.records import header
 from kvorum._programs.etcd.transactions import check_put, check_transaction, transact
 from kvorum.errors import Compacted
 from kvorumpb.etcd import etcd_pb2 as pb
-
-_Response = TypeVar("_Response", pb.RangeResponse, pb.TxnResponse)
 
 
 async def range_(request: pb.RangeRequest, caller: Caller) -> pb.RangeResponse:
@@ -60,9 +57,9 @@ async def compact(request: pb.CompactionRequest, caller: Caller) -> pb.Compactio
     return pb.CompactionResponse(header=header(max(newest, request.revision)))
 
 
-async def _at_a_readable_revision(
-    caller: Caller, run: Callable[[Reservation], Awaitable[_Response]]
-) -> _Response:
+async def _at_a_readable_revision[Response: (pb.RangeResponse, pb.TxnResponse)](
+    caller: Caller, run: Callable[[Reservation], Awaitable[Response]]
+) -> Response:
     """Run a request again if it has seen an empty store, or was overtaken by a compaction.
 
     It has written nothing in both cases. A request for the newest revision can be overtaken because

@@ -23,7 +23,7 @@ _RENEWALS_AT_A_TIME: Final = 256
 """The maximum number of concurrent renewals on one stream. A client renews all its leases on one
 stream, and each renewal is a write."""
 
-_Renewal = asyncio.Task[pb.LeaseKeepAliveResponse]
+type _Renewal = asyncio.Task[pb.LeaseKeepAliveResponse]
 
 
 async def grant(request: pb.LeaseGrantRequest, caller: Caller) -> pb.LeaseGrantResponse:

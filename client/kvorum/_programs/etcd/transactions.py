@@ -24,7 +24,7 @@ from kvorum.errors import Code, KvorumError, RangeTooLarge
 from kvorum.kv import KV
 from kvorumpb.etcd import etcd_pb2 as pb
 
-_Branch = Sequence[pb.RequestOp]
+type _Branch = Sequence[pb.RequestOp]
 _Sign = Literal["==", "!=", "<", ">"]
 
 _SIGNS: Final[dict[int, tuple[_Sign, Callable[[int, int], bool]]]] = {

@@ -36,7 +36,7 @@ class Indexed:
     """The keys whose dot leads to a nested field."""
 
 
-FieldsOf = Callable[[str], Indexed]
+type FieldsOf = Callable[[str], Indexed]
 """Returns the indexed fields of the record with a key."""
 
 _NONE: Final = Indexed()

@@ -26,7 +26,7 @@ from kvorum._programs.importer.table import Table
 from kvorum._programs.json_lines.records import MIN_TTL_SECONDS, Record
 from kvorum.errors import InvalidArgument
 
-Parse = Callable[[Any], Record | None]
+type Parse = Callable[[Any], Record | None]
 """Converts an item to a record, or to None if it has expired."""
 
 _PARSERS: Final[Mapping[Format, Callable[[Any, ValueEncoding], Record | None]]] = {

@@ -7,7 +7,7 @@ one kind cannot delay another. All of them are opened when they are first needed
 import asyncio
 from collections import Counter
 from collections.abc import Iterable
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 from kvorum._base.network.channels import Channels, Dial
 from kvorum._base.network.cluster_identity import ClusterIdentity
@@ -47,10 +47,7 @@ class Group(Protocol):
     async def close(self) -> None: ...
 
 
-G = TypeVar("G", bound=Group)
-
-
-class Connections(Generic[G]):
+class Connections[G: Group]:
     """The channels of a store, and the backends that use them. Create it in their event loop."""
 
     def __init__(

@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress
 from itertools import count
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 
 import grpc
 import grpc.aio
@@ -68,7 +68,7 @@ _NOT_WORTH_A_RETRY: Final = frozenset(
     }
 )
 
-_Call: TypeAlias = "grpc.aio.StreamStreamCall[Any, WatchResponse]"
+type _Call = grpc.aio.StreamStreamCall[Any, WatchResponse]
 
 
 class WatchStream:

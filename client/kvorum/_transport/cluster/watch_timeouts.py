@@ -3,13 +3,10 @@
 import asyncio
 import math
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from kvorum._base.network.cluster_view import ClusterView
 from kvorum._base.platform.clocks import monotonic
 from kvorum._transport.cluster.patience import SilenceTimer
-
-T = TypeVar("T")
 
 
 class WatchTimeouts:
@@ -31,7 +28,7 @@ class WatchTimeouts:
     def waited_seconds(self) -> float:
         return monotonic() - self._waiting_since
 
-    async def wait(self, operation: Awaitable[T], limit_seconds: float) -> T:
+    async def wait[T](self, operation: Awaitable[T], limit_seconds: float) -> T:
         """Raise TimeoutError after the limit, or earlier if an expected answer does not arrive."""
         self._waiting_since = monotonic()
         try:

@@ -16,7 +16,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from kvorum import limits
@@ -33,15 +33,13 @@ from kvorum_node.embedded import EmbeddedGroup, EmbeddedNode
 from kvorumpb.v1.kv_pb2 import Call, Reply
 from kvorumpb.v1.watch_pb2 import WatchRequest, WatchResponse
 
-T = TypeVar("T")
-
-_Answer = Callable[[Sequence[Reply]], None]
+type _Answer = Callable[[Sequence[Reply]], None]
 
 _owned: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, Path]] = WeakKeyDictionary()
 """The directories whose nodes run in the event loops of their stores."""
 
 
-async def own_in_thread(
+async def own_in_thread[T](
     directory: Path,
     attempt: Coroutine[Any, Any, EmbeddedNode | T],
 ) -> EmbeddedNode | ThreadedNode | T:
@@ -157,7 +155,7 @@ class _ThreadedStream:
 
         self._thread.post(close())
 
-    def _submit(self, work: Callable[[WatchStream], Awaitable[T]]) -> asyncio.Future[T]:
+    def _submit[T](self, work: Callable[[WatchStream], Awaitable[T]]) -> asyncio.Future[T]:
         async def run() -> T:
             return await work(self._opened())
 

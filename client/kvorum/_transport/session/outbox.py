@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import count, islice
 from operator import attrgetter
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from kvorum import limits
 from kvorum._base.protocol.operations import is_renewal
@@ -84,11 +84,8 @@ def timeout_ms(seconds: float) -> int:
     return max(1, min(int(seconds * 1000), limits.MAX_CALL_TIMEOUT_MS))
 
 
-C = TypeVar("C", bound=OutgoingCall)
-
-
 @dataclass(slots=True)
-class _InParts(Generic[C]):
+class _InParts[C: OutgoingCall]:
     """The call that is being sent in parts."""
 
     pending: C
@@ -108,7 +105,7 @@ class _InParts(Generic[C]):
 
 
 @dataclass(slots=True)
-class _Lane(Generic[C]):
+class _Lane[C: OutgoingCall]:
     """Either the reads or the writes of a session."""
 
     min_half: int
@@ -116,7 +113,7 @@ class _Lane(Generic[C]):
     in_flight: OrderedDict[int, C] = field(default_factory=OrderedDict)
 
 
-class Outbox(Generic[C]):
+class Outbox[C: OutgoingCall]:
     """The unanswered calls of one session. The times are those of the event loop."""
 
     def __init__(self, *, delays_few: bool = True) -> None:

@@ -7,7 +7,7 @@ its owner. When it ends, the owner handles the calls that are still unanswered.
 import asyncio
 import math
 from collections.abc import Callable, Sequence
-from typing import Final, Generic, Protocol
+from typing import Final, Protocol
 
 import grpc.aio
 
@@ -16,7 +16,7 @@ from kvorum._base.network.cluster_view import Route
 from kvorum._base.network.relaying import addressed_to
 from kvorum._base.network.stream_errors import WRITE_ERRORS
 from kvorum._base.protocol.namespaces import DEFAULT_GROUP, METADATA, stream_metadata
-from kvorum._transport.session.outbox import C, Outbox
+from kvorum._transport.session.outbox import Outbox, OutgoingCall
 from kvorum.errors import Unavailable
 from kvorumpb.v1.kv_pb2 import Leadership, Reply, SessionRequest, SessionResponse
 
@@ -56,7 +56,7 @@ class SessionRpc(Protocol):
         """End the RPC. `read` then raises CancelledError."""
 
 
-class SessionOwner(Protocol[C]):
+class SessionOwner[C: OutgoingCall](Protocol):
     """Receives the messages of the node."""
 
     def on_leadership(self, session: SessionStream[C], leadership: Leadership) -> None: ...
@@ -64,7 +64,7 @@ class SessionOwner(Protocol[C]):
     def on_reply(self, session: SessionStream[C], pending: C, reply: Reply) -> None: ...
 
 
-class SessionStream(Generic[C]):
+class SessionStream[C: OutgoingCall]:
     """Sends calls to a node, and receives the answers."""
 
     def __init__(

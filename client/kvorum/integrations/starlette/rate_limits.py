@@ -47,7 +47,7 @@ log = logging.getLogger(__name__)
 Check = tuple[RateLimiter, str, int]
 """A limiter, an identifier and a cost."""
 
-_AnyCheck = tuple[RateLimiter, Id, int]
+type _AnyCheck = tuple[RateLimiter, Id, int]
 """`Check` stays narrower, because programs read its identifier as text."""
 
 DEFAULT_CHECK_SECONDS: Final = FAILOVER_SECONDS

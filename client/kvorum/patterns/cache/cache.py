@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial, wraps
-from typing import Any, Final, Generic, Literal, ParamSpec, Self, TypeVar, overload
+from typing import Any, Final, Literal, Self, overload
 
 from kvorum import keys, limits
 from kvorum.codecs import Codec, Typed, ValueType, codec_of
@@ -42,12 +42,6 @@ from kvorum.toolkit import (
 from kvorum.toolkit._fallback import guarded
 from kvorum.toolkit._transactions import unguarded_methods
 
-T = TypeVar("T")
-R = TypeVar("R")
-D = TypeVar("D")
-K = TypeVar("K", bound=Id)
-P = ParamSpec("P")
-
 DEFAULT_MAX_TTL_SECONDS: Final = MIN_TAG_SECONDS
 """The default of `max_ttl`, unless the `ttl` of the cache is longer."""
 DEFAULT_LEASE_SECONDS: Final = 30
@@ -74,7 +68,7 @@ class CacheStatistics:
 
 
 @unguarded_methods
-class Cache(Generic[T]):
+class Cache[T]:
     """A cache for computed values with tags. One caller at a time computes a missing value.
 
         pages = Cache(kv, "pages", ttl=300)
@@ -244,7 +238,7 @@ class Cache(Generic[T]):
     async def get(self, key: Id, *, timeout: float | None = None) -> T | None: ...
 
     @overload
-    async def get(self, key: Id, default: D, *, timeout: float | None = None) -> T | D: ...
+    async def get[D](self, key: Id, default: D, *, timeout: float | None = None) -> T | D: ...
 
     async def get(self, key: Id, default: Any = None, *, timeout: float | None = None) -> Any:
         """Return the value, or the default if there is no fresh value.
@@ -291,7 +285,9 @@ class Cache(Generic[T]):
         """
         return await self._set([(self._plan(key, tags, ttl), value)], timeout)
 
-    async def get_many(self, keys: Iterable[K], *, timeout: float | None = None) -> dict[K, T]:
+    async def get_many[K: Id](
+        self, keys: Iterable[K], *, timeout: float | None = None
+    ) -> dict[K, T]:
         """Return the fresh values by their keys, in the order of `keys`. Misses are left out.
 
         The call needs as many round trips as a `get`. Many entries are read in several concurrent
@@ -320,7 +316,7 @@ class Cache(Generic[T]):
         await concurrently(load, missing, at_once=limits.MAX_TRANSACTION_OPERATIONS)
         return {key: seen for key, seen in copies.items() if seen is not None}
 
-    async def set_many(
+    async def set_many[K: Id](
         self,
         values: Mapping[K, T],
         *,
@@ -415,7 +411,7 @@ class Cache(Generic[T]):
         return DECLINED
 
     @overload
-    def cached(
+    def cached[**P, R](
         self,
         *,
         key: Id | Callable[..., Id],
@@ -425,7 +421,7 @@ class Cache(Generic[T]):
     ) -> Callable[[Callable[P, Awaitable[R]]], Callable[P, Coroutine[Any, Any, R]]]: ...
 
     @overload
-    def cached(
+    def cached[**P, R](
         self,
         *,
         key: None = None,
@@ -438,7 +434,7 @@ class Cache(Generic[T]):
     ]: ...
 
     @overload
-    def cached(
+    def cached[**P, R](
         self,
         *,
         key: None = None,
@@ -451,7 +447,7 @@ class Cache(Generic[T]):
         IgnoringFunction[P, Coroutine[Any, Any, R], Coroutine[Any, Any, bool]],
     ]: ...
 
-    def cached(
+    def cached[**P, R](
         self,
         *,
         key: Id | Callable[..., Id] | None = None,

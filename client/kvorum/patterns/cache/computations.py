@@ -18,7 +18,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from itertools import count
 from math import inf
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any, Final, Literal
 
 from kvorum.errors import Conflict, InvalidArgument
 from kvorum.patterns.cache.metadata import Tag
@@ -41,7 +41,7 @@ _OUTAGE_CHECK_SECONDS: Final = 1.0
 """With a guard, a caller that waits for another process reads the store this often. Its watch would
 not end in an outage."""
 
-Guard: TypeAlias = Callable[[], AbstractContextManager[None]]
+type Guard = Callable[[], AbstractContextManager[None]]
 """Returns the block around calls of the store that a computation can do without."""
 
 

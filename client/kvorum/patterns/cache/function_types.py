@@ -1,14 +1,10 @@
 """The type of a cached function. At run time, it is an ordinary function with an attribute."""
 
 from collections.abc import Callable
-from typing import ParamSpec, Protocol, TypeVar
-
-P = ParamSpec("P")
-R_co = TypeVar("R_co", covariant=True)
-F_co = TypeVar("F_co", covariant=True)
+from typing import Protocol
 
 
-class CachedFunction(Protocol[P, R_co, F_co]):
+class CachedFunction[**P, R, F](Protocol):
     """The result of the decorator `Cache.cached` without a key.
 
     With a key, the result is a plain `Callable`. It can be a method, and type checkers neither bind
@@ -18,23 +14,23 @@ class CachedFunction(Protocol[P, R_co, F_co]):
     __name__: str
     __qualname__: str
 
-    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co: ...
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R: ...
 
-    def forget(self, *args: P.args, **kwargs: P.kwargs) -> F_co:
+    def forget(self, *args: P.args, **kwargs: P.kwargs) -> F:
         """Delete the entry of the call with these arguments, like `Cache.delete`."""
         ...
 
 
-class IgnoringFunction(Protocol[P, R_co, F_co]):
+class IgnoringFunction[**P, R, F](Protocol):
     """The result of `Cache.cached` with `ignore`. Types cannot tell which parameters are left."""
 
     __name__: str
     __qualname__: str
 
-    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co: ...
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R: ...
 
-    def __get__(self, instance: object, owner: type | None = None, /) -> Callable[..., R_co]: ...
+    def __get__(self, instance: object, owner: type | None = None, /) -> Callable[..., R]: ...
 
-    def forget(self, *args: object, **kwargs: object) -> F_co:
+    def forget(self, *args: object, **kwargs: object) -> F:
         """Delete the entry of the call with these arguments. Ignored ones can be left out."""
         ...

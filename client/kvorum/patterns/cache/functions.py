@@ -22,8 +22,8 @@ from kvorum.patterns.cache.request_state import global_names, request_state_of
 from kvorum.patterns.cache.result_types import UNUSABLE_ANNOTATION, evaluate, result_type
 from kvorum.patterns.shared.arguments import Id, check_text
 
-KeyOption = Id | Callable[..., Id] | None
-TagsOption = Iterable[Id] | Callable[..., Iterable[Id]]
+type KeyOption = Id | Callable[..., Id] | None
+type TagsOption = Iterable[Id] | Callable[..., Iterable[Id]]
 
 _ADVICE: Final = "pass a function of the arguments, such as key=lambda user: f'profile:{user.id}'"
 _CALL_ADVICE: Final = (

@@ -4,18 +4,15 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from itertools import batched
-from typing import Final, TypeVar
+from typing import Final
 
 from kvorum.patterns.cache.metadata import Name
 from kvorum.toolkit import enter_event_loop
 
-T = TypeVar("T")
-R = TypeVar("R")
-
 _TRANSACTIONS_AT_ONCE: Final = 8
 
 
-def groups_of(records: Mapping[T, AbstractSet[object]], most: int) -> list[list[T]]:
+def groups_of[T](records: Mapping[T, AbstractSet[object]], most: int) -> list[list[T]]:
     """Divide entries into groups that use at most `most` records. Entries can share records."""
     groups: list[list[T]] = []
     used = set[object]()
@@ -38,7 +35,7 @@ def by_place[N: Name](names: Iterable[N], most: int) -> list[Sequence[N]]:
     return [part for own in places.values() for part in batched(own, most, strict=False)]
 
 
-async def concurrently(
+async def concurrently[T, R](
     work: Callable[[T], Awaitable[R]], items: Sequence[T], at_once: int = _TRANSACTIONS_AT_ONCE
 ) -> list[R]:
     """Return the result for each item. An error is raised when no work is running anymore."""

@@ -8,15 +8,13 @@ concurrently, and all of them have ended before an error is raised.
 import asyncio
 import math
 from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable, Iterable
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from kvorum import limits
 from kvorum.entry import Page
 from kvorum.errors import Conflict
 from kvorum.patterns.collection.rules import Value
 from kvorum.toolkit import NO_ANSWER, Deadline, enter_event_loop
-
-T = TypeVar("T")
 
 GROUP_RECORDS: Final = 128
 _GROUP_BYTES: Final = limits.MIB
@@ -38,7 +36,7 @@ async def in_groups(values: AsyncIterable[Value]) -> AsyncGenerator[list[Value]]
     yield list(group.values())
 
 
-async def write_group(
+async def write_group[T](
     group: list[T],
     together: Callable[[list[T]], Awaitable[object]],
     alone: Callable[[T], Awaitable[object]],
@@ -85,7 +83,7 @@ async def delete_each(
             await attempts.back_off(conflicts.pop())
 
 
-async def run_all(calls: Iterable[Awaitable[T]]) -> list[T]:
+async def run_all[T](calls: Iterable[Awaitable[T]]) -> list[T]:
     await enter_event_loop()
     results = await asyncio.gather(*calls, return_exceptions=True)
     for result in results:

@@ -20,7 +20,7 @@ from copy import deepcopy
 from dataclasses import replace
 from functools import partial
 from types import EllipsisType
-from typing import Any, Generic, Literal, TypeVar, overload
+from typing import Any, Literal, overload
 
 from kvorum.atomic import Atomic
 from kvorum.codecs import JSON, Typed, codec_of, decode_value, encode_value
@@ -65,14 +65,11 @@ from kvorum.toolkit._rows import scan_rows
 from kvorum.toolkit._transactions import refuse_in_transaction
 from kvorum.transaction import Transaction
 
-T = TypeVar("T")
-K = TypeVar("K", bound=Id)
-
 Bound = IndexValue
 """A value of an index. For an index of tuples, the first values of a tuple are enough."""
 
 
-class Collection(Generic[T]):
+class Collection[T]:
     """Records of one kind, each with an id and with secondary `indexes`.
 
     Guarantee: a record and its index entries change together, also when the record expires. If
@@ -259,7 +256,7 @@ class Collection(Generic[T]):
         except Conflict as error:
             raise self._conflict(id, error) from None
 
-    async def put_many(
+    async def put_many[K: Id](
         self,
         records: Mapping[K, T] | Iterable[tuple[Id, T]] | AsyncIterable[tuple[Id, T]],
         *,

@@ -24,7 +24,7 @@ It keeps the content of the wrapper if it changes the catalog."""
 REQUIRED: Final[dict[str, Any]] = {}
 """The default of a key that no writer may omit. No version can compute an entry from it."""
 
-Unchecked = Mapping[int, str | None]
+type Unchecked = Mapping[int, str | None]
 """The positions of the fields whose type only selects the encoding, with their annotated types."""
 
 

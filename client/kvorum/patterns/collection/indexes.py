@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, replace
 from functools import cached_property
-from typing import Any, ClassVar, Final, TypeAlias, TypeVar
+from typing import Any, ClassVar, Final
 
 from kvorum import keys, limits
 from kvorum.codecs import encode_bound
@@ -22,11 +22,7 @@ from kvorum.patterns.collection.values import (
 from kvorum.patterns.shared.arguments import Id, check_id, check_text, check_type
 from kvorum.toolkit._inner import CheckedEntries
 
-T = TypeVar("T")
-
-IndexedBy: TypeAlias = (
-    str | tuple[str, ...] | Callable[[Any], IndexValue | Iterable[IndexValue] | None]
-)
+type IndexedBy = str | tuple[str, ...] | Callable[[Any], IndexValue | Iterable[IndexValue] | None]
 """A field, several fields, or a function of the value of a record."""
 
 CATALOG: Final = "collection"
@@ -164,7 +160,7 @@ class Schema:
             if entry.index.startswith(self.prefix)
         )
 
-    def entry(self, entry: Entry[T]) -> Entry[T]:
+    def entry[T](self, entry: Entry[T]) -> Entry[T]:
         """Convert an entry of the store to an entry of the collection, whose key is the id."""
         return replace(
             entry, key=self.id_of(entry.key), index_entries=self.own(entry.index_entries)

@@ -21,9 +21,9 @@ from kvorum.patterns.collection.versions import Version
 from kvorum.toolkit import Deadline
 from kvorum.toolkit._rows import Rows, read_rows
 
-Arguments = dict[str, Any]
+type Arguments = dict[str, Any]
 
-_Plan = tuple[Version, Arguments]
+type _Plan = tuple[Version, Arguments]
 """A version of the catalog, and the selection of a search under it."""
 
 

@@ -98,7 +98,7 @@ class Difference:
     surplus: tuple[IndexEntry, ...]
 
 
-Progress = Callable[[Reindexed], Awaitable[None]]
+type Progress = Callable[[Reindexed], Awaitable[None]]
 
 _OF_RECORDS: Final = (DecodeError, IndexRequired, InvalidArgument)
 

@@ -9,14 +9,14 @@ import re
 from datetime import date, datetime
 from decimal import Decimal
 from enum import Enum
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 from uuid import UUID
 
 from kvorum import keys
 from kvorum.errors import InvalidArgument
 
-Part: TypeAlias = keys.Part | date | UUID | float | Decimal | Enum
-IndexValue: TypeAlias = Part | tuple[Part | None, ...]
+type Part = keys.Part | date | UUID | float | Decimal | Enum
+IndexValue = Part | tuple[Part | None, ...]
 """A value by which a record is found."""
 
 TYPED: Final = "\0"

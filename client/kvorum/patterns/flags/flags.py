@@ -7,7 +7,7 @@ from copy import copy as copy_of
 from dataclasses import dataclass, replace
 from enum import Enum
 from functools import partial
-from typing import Any, Final, Self, TypeVar, cast
+from typing import Any, Final, Self, cast
 from uuid import UUID
 
 from kvorum import limits
@@ -49,8 +49,6 @@ from kvorum.toolkit._inner import is_exclusive, prepare_at_opening, runs_in_this
 from kvorum.toolkit._transactions import unguarded_methods
 from kvorum.transaction import Transaction
 
-T = TypeVar("T")
-
 DEFAULT_STALE_SECONDS: Final = 15.0
 """Three times the interval in which the store confirms that nothing has changed."""
 
@@ -59,7 +57,7 @@ _PLACEHOLDER: Final = b"placeholder"
 
 A percentage of 100 instead would still be there after somebody has selected a few users."""
 
-Asking = Context | Mapping[str, Any] | None
+type Asking = Context | Mapping[str, Any] | None
 """The user for whom a flag is evaluated: a `Context`, or attributes with an optional `user_id`."""
 
 
@@ -172,7 +170,7 @@ class FeatureFlags:
             raise error
         return default
 
-    def value(self, name: str, context: Asking, default: T) -> T:
+    def value[T](self, name: str, context: Asking, default: T) -> T:
         """Return the value of the variant for the context.
 
         Return the `default` if the flag is unknown, if it has variants and is off, or if its value

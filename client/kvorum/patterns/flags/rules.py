@@ -51,7 +51,7 @@ UserId = str | int | UUID
 Scalar = str | int | float | bool | None
 """A value that an attribute is compared with."""
 
-_Comparable = tuple[bool, Scalar]
+type _Comparable = tuple[bool, Scalar]
 
 
 class UnfitContext(InvalidArgument):

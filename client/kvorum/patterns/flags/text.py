@@ -12,12 +12,10 @@ import unicodedata
 from collections.abc import Callable, Iterable, Mapping
 from decimal import Decimal
 from difflib import get_close_matches
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kvorum.errors import InvalidArgument
 from kvorum.patterns.flags.rules import BUCKETS, USER_ID_NAMES, Context, Flag
-
-T = TypeVar("T")
 
 _PERCENTAGE: Final = re.compile(r"(?P<number>[0-9]+(?:[.,][0-9]+)?|[.,][0-9]+)\s*(?P<sign>%)?")
 _WEIGHT: Final = re.compile(r"[0-9]{1,20}(\.[0-9]+)?")
@@ -104,7 +102,7 @@ def show_value(value: object) -> str:
     return shown if shown.isprintable() else json.dumps(value)
 
 
-def parse_pairs(pairs: Iterable[str], what: str, parse: Callable[[str], T]) -> dict[str, T]:
+def parse_pairs[T](pairs: Iterable[str], what: str, parse: Callable[[str], T]) -> dict[str, T]:
     """Split each `NAME=VALUE`. `what` names a pair in errors, for example "the variant"."""
     found: dict[str, T] = {}
     for pair in pairs:

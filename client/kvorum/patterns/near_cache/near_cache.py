@@ -11,7 +11,7 @@ cache therefore passes its reads to one near cache for each partition, and has n
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import astuple, dataclass
-from typing import Any, Final, Literal, Self, TypedDict, TypeVar, Unpack, overload
+from typing import Any, Final, Literal, Self, TypedDict, Unpack, overload
 from weakref import finalize
 
 from kvorum import limits
@@ -55,8 +55,6 @@ from kvorum.toolkit import (
 )
 from kvorum.toolkit._moved_time import moved_time
 from kvorum.transaction import outside_transaction
-
-T = TypeVar("T")
 
 DEFAULT_MAX_BYTES: Final = 32 * limits.MIB
 
@@ -169,7 +167,7 @@ class NearCache:
     ) -> Entry[bytes] | None: ...
 
     @overload
-    async def get(
+    async def get[T](
         self, key: Key, *, type: Typed[T], **options: Unpack[GetOptions]
     ) -> Entry[T] | None: ...
 

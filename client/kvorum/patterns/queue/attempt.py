@@ -11,7 +11,7 @@ from contextlib import (
 )
 from datetime import datetime
 from types import TracebackType
-from typing import Final, Generic, Literal, TypeVar
+from typing import Final, Literal
 
 from kvorum import keys
 from kvorum.atomic import Atomic
@@ -24,9 +24,7 @@ from kvorum.patterns.queue.running_job import running
 from kvorum.patterns.queue.taken_job import TakenJob
 from kvorum.toolkit import current_caller, keep_open
 
-T = TypeVar("T")
-
-State = Literal["finished", "failed", "dead", "released", "unconfirmed"]
+type State = Literal["finished", "failed", "dead", "released", "unconfirmed"]
 
 _logger: Final = logging.getLogger("kvorum.patterns")
 _logger.addFilter(escape_traceback)
@@ -38,7 +36,7 @@ _LEASE_LOST: Final = (
 )
 
 
-class Attempt(Generic[T]):
+class Attempt[T]:
     """A job that a worker has taken, for one `async with`."""
 
     def __init__(

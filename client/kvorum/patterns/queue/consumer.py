@@ -3,7 +3,7 @@
 import asyncio
 import logging
 from collections.abc import Callable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from kvorum.codecs import Codec, decode_value
 from kvorum.durations import Duration, to_milliseconds, to_seconds
@@ -17,8 +17,6 @@ from kvorum.patterns.shared.arguments import check_type
 from kvorum.patterns.shared.releasing import NO_ANSWER
 from kvorum.patterns.shared.stopping import StopFlag
 
-T = TypeVar("T")
-
 _logger: Final = logging.getLogger("kvorum.patterns")
 
 _TRANSIENT: Final = (*NO_ANSWER, QuotaExceeded)
@@ -28,7 +26,7 @@ _FALLBACK: Final = (10, 10.0)
 """`max_attempts` and `backoff` of a job for which their function has raised an exception."""
 
 
-class Consumer(Generic[T]):
+class Consumer[T]:
     """A queue, and the options with which a worker takes its jobs."""
 
     def __init__(

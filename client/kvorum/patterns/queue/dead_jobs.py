@@ -23,7 +23,7 @@ from kvorum.patterns.shared.arguments import check_function
 from kvorum.toolkit import check_count
 from kvorum.toolkit._moved_time import moved_time
 
-OnJobs = Callable[[int], Awaitable[object]]
+type OnJobs = Callable[[int], Awaitable[object]]
 
 _BATCH_JOBS: Final = limits.MAX_TRANSACTION_OPERATIONS // 4
 """The number of jobs in one transaction. Retrying a plain job needs a check and three writes."""

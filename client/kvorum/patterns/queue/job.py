@@ -2,7 +2,7 @@
 
 from datetime import datetime
 from types import TracebackType
-from typing import Final, Generic, Self, TypeVar
+from typing import Final, Self
 
 from kvorum.atomic import Atomic
 from kvorum.codecs import Codec
@@ -14,10 +14,8 @@ from kvorum.patterns.queue.taken_job import TakenJob
 from kvorum.patterns.shared.arguments import check_atomic
 from kvorum.toolkit import enter_event_loop
 
-T = TypeVar("T")
 
-
-class Job(Generic[T]):
+class Job[T]:
     """A job that a worker has taken.
 
     A job of `Queue.consume` is for one `async with`. A handler of `Queue.run` is inside this block.
@@ -95,7 +93,7 @@ class Job(Generic[T]):
         return repr(self._attempt)
 
 
-def job_of(attempt: Attempt[T]) -> Job[T]:
+def job_of[T](attempt: Attempt[T]) -> Job[T]:
     """Create the `Job` for an existing attempt.
 
     This bypasses the constructor, whose parameters are public and must not change.
@@ -105,7 +103,7 @@ def job_of(attempt: Attempt[T]) -> Job[T]:
     return job
 
 
-class Outcome(Generic[T]):
+class Outcome[T]:
     """How an attempt of a job has ended. `Queue.run` passes it to `on_outcome`."""
 
     def __init__(self, queue: str, attempt: Attempt[T], seconds: float) -> None:

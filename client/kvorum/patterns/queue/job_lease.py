@@ -10,11 +10,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from kvorum.atomic import Atomic
+from kvorum.atomic import Atomic, SyncAtomic
 from kvorum.errors import QuotaExceeded
 from kvorum.kv import KV
 from kvorum.patterns.queue.layout import JobPlace, QueueKeys
-from kvorum.patterns.shared.leases import AtomicT, Lease
+from kvorum.patterns.shared.leases import Lease
 
 
 class JobLease(Lease):
@@ -30,7 +30,7 @@ class JobLease(Lease):
         """Write the running place and its hold."""
         self.write_to(atomic.put(self._place, self._value, type="json"))
 
-    def leave(self, atomic: AtomicT) -> AtomicT:
+    def leave[A: (Atomic, SyncAtomic)](self, atomic: A) -> A:
         """Delete the running place and its hold. Check that nobody else has taken the job."""
         atomic.check(self._place, value=self._value, type="json")
         atomic.delete(self.key)

@@ -54,7 +54,7 @@ from kvorum.errors import DecodeError
 from kvorum.kv import KV
 from kvorum.watching import Changes
 
-Area = Literal["ready", "later", "running", "behind"]
+type Area = Literal["ready", "later", "running", "behind"]
 _AREAS: Final = ("ready", "later", "running")
 """The areas from which workers take jobs."""
 

@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from types import EllipsisType
-from typing import Any, Final, Generic, TypeVar, assert_never, get_args
+from typing import Any, Final, assert_never, get_args
 
 from kvorum import keys, limits
 from kvorum.codecs import Codec, encode_key
@@ -38,8 +38,6 @@ from kvorum.patterns.shared.arguments import check_text
 from kvorum.toolkit import Deadline, check_store
 from kvorum.toolkit._inner import ENTRY_BYTES, paging, too_large
 
-T = TypeVar("T")
-
 _ROOT: Final = "queue:"
 _RECORDS: Final = ("dead:", "group:paused:", "hold:", "job:", "next:", "place:")
 _NAME_WINDOW: Final = 20
@@ -55,7 +53,7 @@ _SEARCH_WINDOW: Final = 100
 _READ_AHEAD: Final = 16
 """Whenever a search reads the keys of dead jobs again, it keeps so many times more of them."""
 
-_Death = tuple[int, str]
+type _Death = tuple[int, str]
 """The revision at which a job has died, and its ID."""
 
 
@@ -83,7 +81,7 @@ async def queue_names(kv: KV, prefix: str = "") -> list[str]:
             return sorted(names)
 
 
-async def read_pages(
+async def read_pages[T](
     read: Callable[[int, str | None], Awaitable[JobPage[T]]],
     limit: int | None,
     cursor: str | EllipsisType | None,
@@ -145,7 +143,7 @@ class _Deaths:
     is_complete: bool
 
 
-class Listing(Generic[T]):
+class Listing[T]:
     """Reads the jobs of one queue."""
 
     def __init__(self, kv: KV, queue_keys: QueueKeys, codec: Codec[T]) -> None:

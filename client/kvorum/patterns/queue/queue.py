@@ -7,7 +7,7 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta, tzinfo
 from functools import partial
 from types import EllipsisType
-from typing import Any, Generic, Literal, TypeVar, overload
+from typing import Any, Literal, overload
 
 from kvorum import keys, limits
 from kvorum.atomic import Atomic
@@ -76,10 +76,8 @@ from kvorum.toolkit import (
 from kvorum.toolkit._moved_time import moved_time
 from kvorum.transaction import Transaction
 
-T = TypeVar("T")
 
-
-class Queue(Generic[T]):
+class Queue[T]:
     """Jobs for any number of workers, in all processes together.
 
         queue = Queue(kv, "emails")

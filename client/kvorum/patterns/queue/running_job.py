@@ -11,7 +11,7 @@ from typing import Final
 
 from kvorum.toolkit import current_caller
 
-_Attempt = tuple[str, int]
+type _Attempt = tuple[str, int]
 """The ID of a job and the number of its attempt. A thread can outlast its attempt."""
 
 _attempt_of_context: Final[ContextVar[_Attempt | None]] = ContextVar("attempt", default=None)

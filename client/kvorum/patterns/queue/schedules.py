@@ -91,7 +91,7 @@ class Cron:
         return f"{self.expression} ({self.timezone})"
 
 
-Schedule = Every | Cron
+type Schedule = Every | Cron
 
 
 def schedule_of(

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Final, Self
 
 from kvorum import keys
-from kvorum.atomic import Atomic
+from kvorum.atomic import Atomic, SyncAtomic
 from kvorum.entry import Entry
 from kvorum.errors import (
     DecodeError,
@@ -34,7 +34,6 @@ from kvorum.patterns.queue.job_lease import JobLease
 from kvorum.patterns.queue.layout import DAMAGE, JobPlace, QueueKeys, damaged
 from kvorum.patterns.queue.records import JobRecord, hold_ttl, leave_line, mark_changed, write_job
 from kvorum.patterns.queue.scheduled_jobs import ScheduledJobs
-from kvorum.patterns.shared.leases import AtomicT
 from kvorum.patterns.shared.releasing import NO_ANSWER, give_back
 from kvorum.patterns.shared.stopping import StopFlag
 from kvorum.toolkit import Deadline, check_open, clean_up
@@ -197,7 +196,7 @@ class TakenJob:
         finally:
             self.own_places.discard(place)
 
-    def finish_in(self, atomic: AtomicT) -> None:
+    def finish_in[A: (Atomic, SyncAtomic)](self, atomic: A) -> None:
         """Add the writes that finish the job to a transaction.
 
         The transaction fails if another worker has taken the job. Call `tidy_up` after the commit.
@@ -288,7 +287,7 @@ class TakenJob:
             return self.job.schedule.next_run(after)
         return following
 
-    def _write_done(self, atomic: AtomicT, *, has_failed: bool = False) -> None:
+    def _write_done(self, atomic: Atomic | SyncAtomic, *, has_failed: bool = False) -> None:
         """Delete the job. A scheduled one waits for its next run."""
         # A run that becomes due during another one is left out, unless a failure is the reason.
         due = self._next_run(self.began if has_failed or self.attempt > 1 else self._now())
@@ -320,7 +319,9 @@ class TakenJob:
     def _elapsed(self) -> timedelta:
         return timedelta(seconds=self._loop.time() + moved_time(self.kv).seconds)
 
-    def _delay(self, atomic: AtomicT, job: JobRecord, due: datetime, attempts: int) -> None:
+    def _delay(
+        self, atomic: Atomic | SyncAtomic, job: JobRecord, due: datetime, attempts: int
+    ) -> None:
         """Let the job wait for this time, unless it was deleted."""
         atomic.check(self.record_key, exists=True)
         later = replace(self._place, area="later", time=keys.time(due), attempts=attempts)

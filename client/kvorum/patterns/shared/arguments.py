@@ -4,7 +4,6 @@ The checks also apply to annotated parameters, because callers may not use a typ
 """
 
 from collections.abc import AsyncIterable, Iterable
-from typing import TypeAlias, TypeVar
 from uuid import UUID
 
 from kvorum.atomic import Atomic, SyncAtomic
@@ -12,13 +11,11 @@ from kvorum.errors import InvalidArgument
 from kvorum.toolkit import prepared
 from kvorum.transaction import SyncTransaction, Transaction
 
-T = TypeVar("T")
-
-Id: TypeAlias = str | int | UUID
+Id = str | int | UUID
 """Names a record, a user or a limit. An integer or a UUID means the same as its text."""
 
 
-def check_type(name: str, given: T, kind: type | tuple[type, ...], expected: str) -> T:
+def check_type[T](name: str, given: T, kind: type | tuple[type, ...], expected: str) -> T:
     """Return the argument if it is of this kind. The error does not show the value."""
     if not isinstance(given, kind):
         raise InvalidArgument(f"{name} must be {expected}, not {given.__class__.__name__}")
@@ -35,7 +32,7 @@ def check_positive(name: str, given: object) -> int:
     return given
 
 
-def check_choice(name: str, given: T, *choices: str) -> T:
+def check_choice[T](name: str, given: T, *choices: str) -> T:
     if given not in choices:
         raise InvalidArgument(f"{name} must be {' or '.join(map(repr, choices))}, not {given!r}")
     return given
@@ -58,17 +55,17 @@ async def check_ids(name: str, given: Iterable[Id] | AsyncIterable[Id]) -> list[
     return [text async for text in prepared(given, lambda one: check_id("an id", one), len)]
 
 
-def check_function(name: str, given: T) -> T:
+def check_function[T](name: str, given: T) -> T:
     if not callable(given):
         raise InvalidArgument(f"{name} must be a function, not {given.__class__.__name__}")
     return given
 
 
-def check_atomic(given: T) -> T:
+def check_atomic[T](given: T) -> T:
     return check_type("the transaction", given, (Atomic, SyncAtomic), "the result of kv.atomic()")
 
 
-def check_writes(given: T) -> T:
+def check_writes[T](given: T) -> T:
     """Accept everything that collects the writes of a transaction."""
     kinds = (Atomic, SyncAtomic, Transaction, SyncTransaction)
     return check_type("the transaction", given, kinds, "from kv.atomic() or kv.transaction()")

@@ -16,15 +16,13 @@ import secrets
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import Final, TypeVar
+from typing import Final
 
 from kvorum.atomic import Atomic, SyncAtomic
 from kvorum.errors import KvorumError
 from kvorum.kv import KV
 from kvorum.toolkit import ExitHook, RenewedLease
 from kvorum.toolkit._moved_time import moved_time
-
-AtomicT = TypeVar("AtomicT", Atomic, SyncAtomic)
 
 
 def this_process() -> str:
@@ -52,7 +50,7 @@ class Lease(RenewedLease):
         atomic.put(self.key, self._value, ttl=self.seconds, metadata=metadata, type="json")
         self.count_from(asyncio.get_running_loop().time())
 
-    def check(self, atomic: AtomicT) -> None:
+    def check(self, atomic: Atomic | SyncAtomic) -> None:
         """Let a transaction fail if the lease is lost."""
         atomic.check(self.key, value=self._value, type="json")
 

@@ -16,13 +16,9 @@ A running computation is called a flight. Rules of this file:
 import asyncio
 from collections.abc import Callable, Coroutine, Hashable, Iterator, Mapping
 from contextvars import ContextVar
-from typing import Any, Final, Generic, TypeAlias, TypeVar
+from typing import Any, Final
 
 from kvorum.errors import Closed, InvalidArgument
-
-T = TypeVar("T")
-R = TypeVar("R")
-
 
 current_flight: Final[ContextVar[Flight[Any] | None]] = ContextVar("current_flight", default=None)
 """The flight that runs the current code. It has to wait for everything that this code awaits."""
@@ -50,7 +46,7 @@ def note_inputs(inputs: Mapping[Hashable, object]) -> None:
                 flight.inputs[name] = None
 
 
-class Flight(Generic[T]):
+class Flight[T]:
     """One computation that is running."""
 
     def __init__(self, work: Work[T], *, kept: bool = False) -> None:
@@ -85,7 +81,7 @@ class Flight(Generic[T]):
         """
         return self.task.get_loop() is asyncio.get_running_loop()
 
-    async def breakable(self, part: Coroutine[Any, Any, R]) -> R:
+    async def breakable[R](self, part: Coroutine[Any, Any, R]) -> R:
         """Run a part of the work that can be cancelled. `give_up` then raises `CancelledError` in
         it."""
         task = asyncio.create_task(part)
@@ -145,11 +141,11 @@ class Flight(Generic[T]):
         await asyncio.wait([self.task])
 
 
-Work: TypeAlias = Callable[[Flight[T]], Coroutine[Any, Any, T]]
+type Work[T] = Callable[[Flight[T]], Coroutine[Any, Any, T]]
 """The function that runs in a flight."""
 
 
-class Flights(Generic[T]):
+class Flights[T]:
     """The flights of one process by key. Callers can join at most one flight for each key."""
 
     def __init__(self) -> None:

@@ -10,12 +10,10 @@ import sys
 import threading
 from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, Final, Protocol, TypeVar, runtime_checkable
+from typing import Any, Final, Protocol, runtime_checkable
 
 from kvorum.patterns.shared.arguments import check_type
 from kvorum.toolkit import set_signal_handler, steady_ns
-
-T = TypeVar("T")
 
 POLL_SECONDS: Final = 0.05
 _ECHO_NS: Final = 50_000_000
@@ -37,7 +35,7 @@ def check_stop(stop: StopFlag | None) -> None:
         check_type("stop", stop, StopFlag, "an object with is_set(), such as an Event")
 
 
-async def unless_stopped(work: Awaitable[T], stop: StopFlag | None) -> T | None:
+async def unless_stopped[T](work: Awaitable[T], stop: StopFlag | None) -> T | None:
     """Return the result of the work. If the flag is set first, cancel it and return None."""
     if stop is None:
         return await work

@@ -27,7 +27,7 @@ from contextlib import suppress
 from datetime import datetime
 from typing import Any, Final, NamedTuple
 
-from kvorum.atomic import Atomic
+from kvorum.atomic import Atomic, SyncAtomic
 from kvorum.codecs import JSON, decode_value
 from kvorum.durations import to_seconds
 from kvorum.entry import Entry, Page
@@ -42,7 +42,7 @@ from kvorum.errors import (
 from kvorum.kv import KV
 from kvorum.model import AtomicResult
 from kvorum.patterns.shared.late_expiry import next_change, read_time, read_time_after
-from kvorum.patterns.shared.leases import AtomicT, Lease
+from kvorum.patterns.shared.leases import Lease
 from kvorum.patterns.shared.releasing import give_back
 from kvorum.patterns.shared.supervision import supervised
 from kvorum.toolkit import has_hash_tag, partition_count, partition_of
@@ -160,7 +160,7 @@ class Ticket:
             self.lease.forget()
         return was_held and was_stored
 
-    def check(self, atomic: AtomicT) -> AtomicT:
+    def check[A: (Atomic, SyncAtomic)](self, atomic: A) -> A:
         """Let the transaction fail if the ticket is lost."""
         self.lease.check(atomic)
         return atomic

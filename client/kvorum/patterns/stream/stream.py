@@ -13,7 +13,7 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, Generic, Literal, TypeVar, overload
+from typing import Any, Literal, overload
 
 from kvorum import limits
 from kvorum.codecs import Codec, Typed, ValueType, codec_of, decode_value
@@ -46,11 +46,9 @@ from kvorum.toolkit import (
     check_partition_of_writes,
 )
 
-T = TypeVar("T")
-
 
 @dataclass(frozen=True, slots=True)
-class StreamEntry(Generic[T]):
+class StreamEntry[T]:
     """An entry of a stream."""
 
     id: str
@@ -74,7 +72,7 @@ class StreamInfo:
     expires_at: datetime | None
 
 
-class Stream(Generic[T]):
+class Stream[T]:
     """Entries in one order, which any process can append, read and follow.
 
         chat = Stream(kv, "chat:7", ttl=3600, max_length=1000)

@@ -10,7 +10,7 @@ Rules of this file:
 import asyncio
 from contextlib import suppress
 from types import TracebackType
-from typing import Any, Final, Generic, Self, TypeVar
+from typing import Any, Final, Self
 
 from kvorum import limits
 from kvorum.atomic import Atomic
@@ -34,14 +34,12 @@ from kvorum.toolkit import (
     release_lease,
 )
 
-T = TypeVar("T")
-
 _BATCH_ENTRIES: Final = 1_000
 _BATCH_BYTES: Final = limits.MIB
 """`StreamWriter.append` waits while this much, or `_BATCH_ENTRIES`, is not sent yet."""
 
 
-class StreamWriter(Generic[T]):
+class StreamWriter[T]:
     """Appends entries without waiting for each commit. `Stream.writer` creates it, for one block.
 
         async with Stream(kv, "answer:9", ttl=3600).writer() as out:

@@ -28,7 +28,7 @@ from kvorum_node.storage.layout import Space
 from kvorum_node.storage.memory import MemoryEngine
 from kvorumpb.v1.cluster_pb2 import BackupHeader, BackupTrailer
 
-Report = Callable[[int], None]
+type Report = Callable[[int], None]
 """Called regularly with the number of bytes that were read so far."""
 
 _SPACE = Space(layout.STATE_GROUP, 0)

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Generator
 from contextlib import closing
 from hashlib import blake2b
-from typing import Final, TypeVar, TypeVarTuple
+from typing import Final
 
 from kvorum._base.protocol.snapshot_file import CHECKSUM_BYTES, FILES, ROWS, format_of
 from kvorum.errors import InvalidArgument
@@ -26,9 +26,6 @@ from kvorum_node.raft.types import GroupId, Index
 from kvorum_node.storage.checkpoint import CheckpointDamaged
 from kvorum_node.storage.state_database import DatabaseId, Databases
 from kvorumpb.v1.cluster_pb2 import BackupHeader, BackupTrailer, SaveSnapshotResponse
-
-T = TypeVar("T")
-Arguments = TypeVarTuple("Arguments")
 
 _MAX_POSITION: Final = 2**62
 """A higher index, term or revision could overflow when the group continues."""
@@ -127,7 +124,9 @@ class IncomingState:
         with closing(steps):
             await run_in_slices(steps, after_pause=lambda: self._admit(0))
 
-    async def _in_thread(self, work: Callable[[*Arguments], T], *values: *Arguments) -> T:
+    async def _in_thread[T, *Arguments](
+        self, work: Callable[[*Arguments], T], *values: *Arguments
+    ) -> T:
         self._admit(0)
         result = await self._files.in_thread(work, *values)
         self._admit(0)

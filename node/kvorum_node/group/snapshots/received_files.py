@@ -19,7 +19,7 @@ Rules:
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
-from typing import Final, TypeVar, TypeVarTuple
+from typing import Final
 
 from kvorum._base.platform.os_threads import WorkerThread
 from kvorum.errors import StorageError
@@ -31,9 +31,6 @@ from kvorum_node.raft.types import GroupId
 from kvorum_node.storage.checkpoint import CheckpointDamaged
 from kvorum_node.storage.engine import REPLACE_NODE, Engine
 from kvorum_node.storage.state_database import DatabaseId, Databases, FileWriter
-
-T = TypeVar("T")
-Arguments = TypeVarTuple("Arguments")
 
 _SCANS_POLL_SECONDS: Final = 0.1
 
@@ -142,7 +139,9 @@ class ReceivedFiles:
         self._extra_bytes.pop(database, None)  # the thread deletes it before it accepts new files
         self.in_thread(self._databases.delete, database)
 
-    def in_thread(self, work: Callable[[*Arguments], T], *values: *Arguments) -> asyncio.Future[T]:
+    def in_thread[T, *Arguments](
+        self, work: Callable[[*Arguments], T], *values: *Arguments
+    ) -> asyncio.Future[T]:
         """Run work on a database after all earlier work, and before its deletion."""
         return asyncio.get_running_loop().run_in_executor(self._thread, work, *values)
 

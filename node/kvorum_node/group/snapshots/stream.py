@@ -86,7 +86,7 @@ class CannotStore(SnapshotFailed):
         return str(self).endswith(MAY_FIT_LATER)
 
 
-Stream = Callable[[NodeId, Header, AsyncIterator[Chunk]], Awaitable[Index | Incomplete]]
+type Stream = Callable[[NodeId, Header, AsyncIterator[Chunk]], Awaitable[Index | Incomplete]]
 """Sends a snapshot to a node, and returns the result of `Snapshots.receive` there.
 
 It takes the next chunk only when the recipient has room for it. It raises Interrupted if the

@@ -8,7 +8,7 @@ Rules:
 """
 
 from collections.abc import Iterable, Iterator
-from typing import Final, TypeAlias
+from typing import Final
 
 from kvorum import limits
 from kvorum_node.machine import records
@@ -41,7 +41,7 @@ class OperationFailed(Exception):
         self.error = OperationError(reason=reason, message=message, value=value, has_ttl=has_ttl)
 
 
-Stored: TypeAlias = tuple[bytes, Record | None]
+type Stored = tuple[bytes, Record | None]
 """The stored data of a key before the transaction, expired or not, and the record that it contains.
 Empty bytes and None if there is none. (A tuple, because every write creates one.)"""
 

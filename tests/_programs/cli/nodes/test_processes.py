@@ -21,7 +21,7 @@ from tests.support.eventually import eventually
 
 pytestmark = pytest.mark.slow
 
-Start = Callable[[str], ProcessIdentity]
+type Start = Callable[[str], ProcessIdentity]
 
 SLEEP = "import time; print('ready', flush=True); time.sleep(600)"
 

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 from rich.markup import escape
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from kvorum._programs.local_cluster.cluster import LocalCluster, NodeReport
     from kvorumpb.v1 import cluster_pb2
 
-T = TypeVar("T")
 
 MAX_NODES: Final = 9
 
@@ -356,6 +355,6 @@ def _join_names(names: Sequence[str]) -> str:
     return f"{', '.join(first)} and {last}" if first else last
 
 
-def _run_with_spinner(message: str, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+def _run_with_spinner[T](message: str, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
     with console.err().status(message):
         return asyncio.run(work())

@@ -9,7 +9,7 @@ import json
 import shlex
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 from rich.markup import escape
@@ -38,8 +38,6 @@ from kvorum.errors import KvorumError, MembershipChangeRefused
 if TYPE_CHECKING:
     from kvorum._programs.admin.cluster import ClusterAdmin, Survey
     from kvorumpb.v1 import cluster_pb2
-
-T = TypeVar("T")
 
 
 app = typer.Typer(help="Show and change the members of a cluster.")
@@ -298,7 +296,7 @@ def _wait_until_voter(target: str | None, name: str) -> None:
             raise typer.Exit(INTERRUPTED) from None
 
 
-def _change(target: str | None, message: str, make: Callable[[ClusterAdmin], Awaitable[T]]) -> T:
+def _change[T](target: str | None, message: str, make: Callable[[ClusterAdmin], Awaitable[T]]) -> T:
     with _explaining_errors(), console.err().status(message):
         return with_admin(target, make)
 

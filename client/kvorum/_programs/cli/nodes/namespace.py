@@ -3,7 +3,7 @@
 import json
 import sys
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Annotated, Final, TypeVar
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
@@ -22,7 +22,6 @@ from kvorum.errors import InvalidArgument
 if TYPE_CHECKING:
     from kvorum.namespaces import NamespaceInfo, Namespaces, Overview
 
-T = TypeVar("T")
 
 app = typer.Typer(help="Manage namespaces: separate stores in one cluster.", no_args_is_help=True)
 
@@ -248,7 +247,7 @@ app.command()(namespace_repair.restore)
 app.command()(namespace_repair.recover)
 
 
-def _run(
+def _run[T](
     target: str | None,
     timeout: float,
     work: Callable[[Namespaces], Awaitable[T]],

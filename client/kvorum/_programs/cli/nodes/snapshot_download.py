@@ -58,11 +58,11 @@ ATTEMPTS: Final = 5
 """How often the transfer of a group other than `default` may begin."""
 _RETRY_SECONDS: Final = 0.2
 
-Report = Callable[[int, int], None]
+type Report = Callable[[int, int], None]
 """Called with the bytes written so far, and the approximate total, which is 0 if it is unknown."""
 
-Parts = AsyncGenerator[SaveSnapshotResponse]
-Export = Callable[[str], Awaitable[Parts]]
+type Parts = AsyncGenerator[SaveSnapshotResponse]
+type Export = Callable[[str], Awaitable[Parts]]
 """Finds a source for `default` or for a group such as `@17`, and returns what it sends."""
 
 

@@ -54,7 +54,7 @@ NARROW_LATENCIES: Final = (
 WIDE_LATENCIES: Final = tuple((kind, share) for kind in LATENCIES for share in (0.5, 0.99))
 HEADINGS: Final = {"read": "read", "write": "write", "sync": "fsync", "apply": "apply"}
 
-_Update = tuple[Reading, ClusterState, Busiest]
+type _Update = tuple[Reading, ClusterState, Busiest]
 
 
 def top(

@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import typer
 
@@ -15,8 +15,6 @@ from kvorum.errors import Conflict, DecodeError, InvalidArgument, PermissionDeni
 from kvorum.patterns import FeatureFlags, Flag
 from kvorum.patterns.flags import text
 from kvorum.patterns.pattern_search import Place, find_flag_sets, places_with, usual_flag_set
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +71,7 @@ class Flags:
 
         self._run(name, delete)
 
-    def _run(
+    def _run[T](
         self,
         name: str,
         work: Callable[[FeatureFlags], Awaitable[T | None]],
@@ -168,7 +166,7 @@ class Change:
             description=old.description if self.description is None else self.description,
         )
 
-    def _remaining(self, by_variant: Mapping[str, T]) -> dict[str, T]:
+    def _remaining[T](self, by_variant: Mapping[str, T]) -> dict[str, T]:
         return {name: by_variant[name] for name in by_variant if name not in self.remove_variants}
 
 

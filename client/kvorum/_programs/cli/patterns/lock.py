@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from datetime import datetime
 from enum import StrEnum
 from itertools import takewhile
-from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 from typer.core import TyperCommand, TyperOption
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from kvorum import KV
     from kvorum._base.platform.process_supervisor import Outcome
 
-T = TypeVar("T")
 
 BUSY: Final = 75
 """EX_TEMPFAIL of sysexits.h."""
@@ -290,7 +289,7 @@ def _kinds(kind: str | None) -> list[Kind]:
     return [one for one in Kind if kind in (None, one)]
 
 
-async def _where_allowed(kinds: list[Kind], read: Callable[[Kind], Awaitable[T]]) -> list[T]:
+async def _where_allowed[T](kinds: list[Kind], read: Callable[[Kind], Awaitable[T]]) -> list[T]:
     """Read each kind that the user may read. Raises PermissionDenied if there is none."""
     results, refusals = [], []
     for kind in kinds:

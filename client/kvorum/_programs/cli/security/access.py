@@ -5,7 +5,7 @@ import json
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime, timedelta
 from itertools import chain
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from rich.markup import escape
@@ -23,8 +23,7 @@ if TYPE_CHECKING:
     from kvorum._programs.admin.access import AccessAdmin
     from kvorumpb.v1.access_pb2 import AccessRole, AccessRules
 
-T = TypeVar("T")
-_Prefixes = dict[str, list[str]]
+type _Prefixes = dict[str, list[str]]
 """The prefixes for "read" and for "write"."""
 
 auth = typer.Typer(help="Enable and disable access control.", no_args_is_help=True)
@@ -284,7 +283,7 @@ def revoke_token(
     _run(target, lambda admin: admin.revoke_token(token_id))
 
 
-def _run(target: str | None, work: Callable[[AccessAdmin], Awaitable[T]]) -> T:
+def _run[T](target: str | None, work: Callable[[AccessAdmin], Awaitable[T]]) -> T:
     from kvorum._programs.admin.access import AccessAdmin  # noqa: PLC0415 - imports grpc
 
     async def connected() -> T:

@@ -7,7 +7,7 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from functools import cache
 from time import perf_counter
-from typing import Final, TypeVar
+from typing import Final
 
 from google.protobuf.message import Message
 
@@ -21,8 +21,6 @@ from kvorum._programs.etcd.server.metrics import Metrics
 from kvorum._programs.etcd.server.users import Users
 from kvorum.errors import Code, KvorumError, Unauthenticated
 from kvorumpb.etcd import etcd_pb2 as pb
-
-T = TypeVar("T")
 
 _WAITING: Final = frozenset({"/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign"})
 """Unary methods that wait without a limit. They are ended like streams."""
@@ -148,7 +146,7 @@ class Calls:
 
         await self._run(call, 0, lambda caller: self._last(call, work(caller)))
 
-    async def _run(self, call: Call, size: int, work: Callable[[Caller], Awaitable[T]]) -> T:
+    async def _run[T](self, call: Call, size: int, work: Callable[[Caller], Awaitable[T]]) -> T:
         code = Code.CANCELLED.name
         try:
             with self.memory.requests.reserve(max(size, limits.MIN_ETCD_CALL_BYTES)):
@@ -166,7 +164,7 @@ class Calls:
         finally:
             self._count_of(call.protocol, _name(call), code).inc()
 
-    async def _as_user(self, call: Call, work: Callable[[Caller], Awaitable[T]]) -> T:
+    async def _as_user[T](self, call: Call, work: Callable[[Caller], Awaitable[T]]) -> T:
         if not self._is_started or (call.needs_leader and not self._has_leader):
             raise Known.NO_LEADER.error()
         user, is_refused = None, False
@@ -182,7 +180,7 @@ class Calls:
             if user is not None:
                 self._users.release(user, is_refused=is_refused)
 
-    async def _last(self, call: Call, work: Awaitable[T]) -> T:
+    async def _last[T](self, call: Call, work: Awaitable[T]) -> T:
         """Wait for work that `_end_lasting` can end."""
         try:
             async with asyncio.timeout(None) as scope:

@@ -1,17 +1,15 @@
 """`task_options`: the retries and the time limit of one task."""
 
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kvorum.durations import Duration, to_milliseconds, to_seconds
 from kvorum.errors import InvalidArgument
 
-F = TypeVar("F")
-
 _ATTRIBUTE: Final = "kvorum_options"
 
 
-def task_options(
+def task_options[F](
     *,
     max_attempts: int | None = None,
     backoff: Duration | None = None,

@@ -59,7 +59,7 @@ _MIN_POSTPONEMENT_SECONDS: Final = 2.0
 _SLOW_START_SECONDS: Final = 1.0
 """If the start of an attempt has waited for longer, the worker may have lost the job."""
 
-AnyJob = BlockingJob[Any] | Job[Any]
+type AnyJob = BlockingJob[Any] | Job[Any]
 
 
 def option(name: str, default: Any) -> Callable[[Any], Any]:

@@ -22,7 +22,7 @@ from contextvars import copy_context
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from kvorum.atomic import Atomic, SyncAtomic
 from kvorum.errors import Conflict
@@ -33,8 +33,6 @@ from kvorum.patterns.queue.results import commit_results, commit_results_sync
 from kvorum.patterns.queue.running_job import running
 from kvorum.patterns.shared.arguments import check_type
 from kvorum.sync import SyncKV
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +103,7 @@ class WorkerConnection(Protocol):
         """Return the store of a job, for its `Start.store`."""
 
 
-class _OffLoopJob(Generic[T]):
+class _OffLoopJob[T]:
     def __init__(self, start: Start, line: WorkerConnection) -> None:
         # The name `line` is part of the released signature of `BlockingJob`.
         self.id: Final = start.id
@@ -145,7 +143,7 @@ class _OffLoopJob(Generic[T]):
         return f"<Job {self.id} attempt {self.attempt}>"
 
 
-class BlockingJob(_OffLoopJob[T]):
+class BlockingJob[T](_OffLoopJob[T]):
     """What `Queue.run` gives to a blocking handler.
 
     It has `id`, `run_id`, `due_at`, `value`, `attempt` and `errors`, like `Job`.
@@ -175,7 +173,7 @@ class BlockingJob(_OffLoopJob[T]):
             return commit_results_sync(self.id, atomic, timeout)
 
 
-class _AsyncJob(_OffLoopJob[T]):
+class _AsyncJob[T](_OffLoopJob[T]):
     """Stands for the `Job` of an async handler in a child process."""
 
     @property

@@ -11,7 +11,7 @@ from annotationlib import Format
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, Protocol, cast
 
 from kvorum.atomic import Atomic
 from kvorum.errors import InvalidArgument
@@ -31,9 +31,9 @@ from kvorum.patterns.queue.worker.handler import (
 from kvorum.patterns.shared.arguments import check_function, check_type
 from kvorum.toolkit import OSThread, SimpleQueue, sync_store
 
-T = TypeVar("T")
-
-Handler = Callable[[Job[T]], Coroutine[Any, Any, object]] | Callable[[BlockingJob[T]], object]
+type Handler[T] = (
+    Callable[[Job[T]], Coroutine[Any, Any, object]] | Callable[[BlockingJob[T]], object]
+)
 
 
 class Runner(Protocol):
