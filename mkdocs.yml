@@ -80,7 +80,6 @@ nav:
           - other-languages.md
           - writing-a-client.md
           - java.md
-          - patterns/protocol.md
           - etcd.md
   - Patterns:
       - patterns/index.md
@@ -94,9 +93,7 @@ nav:
       - patterns/sessions.md
       - patterns/flags.md
       - patterns/lock.md
-      - patterns/election.md
       - patterns/queue.md
-      - patterns/workers.md
       - patterns/stream.md
       - patterns/near_cache.md
       - patterns/chunked.md
@@ -132,6 +129,7 @@ nav:
       - performance.md
   - Reference:
       - glossary.md
+      - reference/semantics.md
       - limits.md
       - Changelog: changelog.md
       - Commands and nodes:
@@ -165,6 +163,7 @@ nav:
           - reference/patterns/chunked.md
           - reference/patterns/permissions.md
           - reference/patterns/toolkit.md
+          - patterns/protocol.md
       - Special cases:
           - reference/process.md
           - reference/partitions.md

@@ -1,7 +1,7 @@
 """Simulated programs whose writes overlap, time out and are cancelled.
 
-They check the promises of the client (docs/data-model.md, "The order of writes"). Each write puts a
-new value, so the committed log shows when and how often it was applied:
+They check the promises of the client (docs/reference/semantics.md, "The order of writes"). Each
+write puts a new value, so the committed log shows when and how often it was applied:
 
     once    A write is applied at most once. It is not applied if its error says so.
     fence   A write that has ended is never applied after a write that begins later.

@@ -104,9 +104,9 @@ def batch_put(
     `on_progress` is called with a `BatchProgress` for each chunk, in the order of the items.
 
     An error that affects all items, such as a full disk or a chunk that reaches the `timeout`,
-    raises `BatchInterrupted`. To continue, pass its `done` as `skip`. It ends before the first
-    failed item, so the next run reports that item again. An error that the iterable raises is
-    raised after the items before it were written.
+    raises `BatchInterrupted`. To continue, pass its `done` as `skip`. This number counts only the
+    items before the first failed one, so the next run reports that item again. An error that the
+    iterable raises is raised after the items before it were written.
 
     `skip` is the number of items to leave out. Items that were in flight when a batch was
     interrupted may be written or not, and the next run writes them again. No other program should

@@ -260,6 +260,8 @@ class Cache[T]:
     ) -> T:
         """Return the value. If it is missing, call `fn`, and store the result with the tags.
 
+        A result of None is stored like any other.
+
         An entry that lacks one of the tags counts as missing. The new entry also gets the tags of
         the cached values that `fn` uses, however many, and in whichever namespace they are.
 
@@ -400,7 +402,11 @@ class Cache[T]:
         self._kv.run(lambda _: self._inner.clear(timeout=timeout), start_here=True)
 
     def invalidate(self, *tags: Id, timeout: float | None = None) -> None:
-        """Invalidate all entries with one of these tags. Each tag needs one write."""
+        """Invalidate all entries with one of these tags. Each tag needs one write.
+
+        Each cache has its own tags. There are no patterns such as `home:*`, so give such entries a
+        common tag.
+        """
         self._kv.run(lambda _: self._inner.invalidate(*tags, timeout=timeout), start_here=True)
 
     def invalidate_in(self, writes: Writes, *tags: Id) -> None:

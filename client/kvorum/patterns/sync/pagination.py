@@ -33,7 +33,7 @@ class Paginator[T]:
     valid on all nodes. A cursor that was changed, or that belongs to another list, direction or
     mode, raises `InvalidCursor`.
 
-    Cost: one round trip for each page, including values. All pages of a list are equally fast.
+    Cost: one round trip for each 4 MiB of a page. All pages of a list are equally fast.
     Limits: 10,000 entries and `limits.MAX_LIST_BYTES` per page. Only the last page is shorter.
     """
 
