@@ -57,7 +57,6 @@ nav:
       - keys.md
       - values.md
       - coming-from.md
-      - example.md
       - faq.md
   - Build an application:
       - Web frameworks:
@@ -78,7 +77,6 @@ nav:
       - Other clients:
           - node-js.md
           - other-languages.md
-          - writing-a-client.md
           - java.md
           - etcd.md
   - Patterns:
@@ -144,6 +142,10 @@ nav:
           - reference/limits.md
           - reference/integrations.md
       - Node.js API: reference/node-js.md
+      - Other languages:
+          - writing-a-client.md
+          - patterns/protocol.md
+          - reference/etcd.md
       - Patterns:
           - reference/patterns.md
           - reference/patterns/collection.md
@@ -174,6 +176,7 @@ nav:
           - reference/restores.md
           - reference/export-programs.md
           - reference/compatibility.md
+          - reference/platforms.md
   - Architecture:
       - architecture/index.md
       - architecture/client.md

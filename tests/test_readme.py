@@ -90,7 +90,7 @@ def test_the_first_program_runs_as_it_stands(page: str, tmp_path: Path) -> None:
 
 def test_the_code_in_the_table_of_the_patterns_runs() -> None:
     lines = re.findall(r"\(docs/patterns/\w+\.md\) \| `(.+?)` \|", prose_of("README.md"))
-    assert len(lines) == 9
+    assert len(lines) == 11
     with open_sync("memory:") as kv:
         for line in lines:
             exec(line, {name: getattr(sync, name) for name in sync.__all__} | {"kv": kv})
@@ -112,7 +112,7 @@ def marks_of(program: str) -> list[pytest.MarkDecorator]:
     "program",
     [
         pytest.param(program, id=page, marks=marks_of(program))
-        for page in PAGES
+        for page in [*PAGES, "examples/shop/README.md"]
         for program in programs_of(page)
     ],
 )

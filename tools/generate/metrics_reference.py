@@ -48,7 +48,7 @@ Prometheus. [Monitoring](../operations/monitoring.md) explains which of them to 
 GATEWAY: Final = """
 ## The gateway for etcd's API
 
-[`kvorum etcd`](../etcd.md#probes-and-metrics) serves these metrics, and the metrics `process_*`.
+[`kvorum etcd`](etcd.md#probes-and-metrics) serves these metrics, and the metrics `process_*`.
 
 | metric | type | labels | meaning |
 |---|---|---|---|

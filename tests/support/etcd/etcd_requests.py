@@ -108,7 +108,7 @@ class Requests:
     def _branch(self) -> list[pb.RequestOp]:
         branch = [self._operation() for _ in range(self.random.randrange(5))]
         if any(operation.HasField("request_put") for operation in branch):
-            # etcd overlooks that a delete to the end includes a key that is put (docs/etcd.md).
+            # etcd overlooks that a delete to the end includes a put key (docs/reference/etcd.md).
             return [each for each in branch if each.request_delete_range.range_end != b"\0"]
         return branch
 
