@@ -27,6 +27,7 @@ markdown_extensions:
   - pymdownx.highlight
   - pymdownx.superfences
 plugins:
+  - meta  # reads docs/architecture/.meta.yml
   - search
   - mkdocstrings:
       handlers:

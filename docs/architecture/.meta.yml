@@ -1,0 +1,3 @@
+# The architecture is for contributors, so the search of the manual leaves it out.
+search:
+  exclude: true
