@@ -100,5 +100,8 @@ class KvService:
             self.running.peer_sessions.discard(session)
             unsubscribe()
             session.close()
+        # A task group that raises errors postpones a cancellation to the next wait. gRPC logs an
+        # error if the task ends before that.
+        await asyncio.sleep(0)
         if isinstance(error, KvorumError):
             await abort(context, to_status(error))

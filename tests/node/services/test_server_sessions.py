@@ -4,6 +4,7 @@ import asyncio
 import gc
 import tracemalloc
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
@@ -171,6 +172,31 @@ async def test_a_disconnected_session_is_not_logged_as_an_error(
         session.cancel()
     await client.kv(kv_pb2.GetRequest(key=b"k"))
     assert [one for one in caplog.messages if "servicer method" in one or "status" in one] == []
+
+
+async def test_a_write_that_fails_during_the_cancellation_of_a_session_is_not_logged(
+    client: WireClient, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It is the first write, so gRPC refuses to send the status, and ends the task at once."""
+
+    async def fail_when_cancelled(session):
+        unfinished = session._context.write(b"")
+        unfinished.send(None)
+        unfinished.close()
+        writers.append(asyncio.current_task())
+        with suppress(asyncio.CancelledError):
+            await asyncio.Future()
+        raise grpc.aio.InternalError
+
+    writers = []
+    monkeypatch.setattr(ServerSession, "write", fail_when_cancelled)
+    monkeypatch.setattr(ServerSession, "finish", lambda _: asyncio.Future())
+    session = client.session()
+    await eventually(lambda: writers)
+    session.cancel()
+    await eventually(writers[0].done)
+    await client.kv(kv_pb2.PutRequest(key=b"k"))
+    assert "servicer method" not in caplog.text
 
 
 async def test_a_session_ends_without_a_traceback_if_the_server_has_stopped(
