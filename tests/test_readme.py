@@ -217,7 +217,6 @@ NOT_IN_THE_REPOSITORY = {
     *("sharing/helper", "sharing/helper.log"),
     *("dist/", "gunicorn.conf.py", "prometheus.yml", "new/ca.crt"),
     *("node_modules/.bin", "src/generated"),
-    *("mysite/settings.py", "mysite/tasks.py", "mysite/tests.py", "mysite/urls.py"),
     *("Access/ChangeAccess", "KV/get", "topology.kubernetes.io/zone"),
     *("Cluster/RestoreNamespace", "cache/1", "cache/3", "3/120"),
 }

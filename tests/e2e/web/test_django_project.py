@@ -1,4 +1,4 @@
-"""The project of docs/django.md, on a directory, with gunicorn and real workers."""
+"""The project of examples/django, on a directory, with gunicorn and real workers."""
 
 import asyncio
 import re

@@ -18,8 +18,14 @@ from tests.support.web.browser import chromium
 
 pytestmark = pytest.mark.slow
 
-_SECTION = (ROOT / "docs/web-applications.md").read_text("utf-8").partition("## Live updates")[2]
-FASTAPI, DJANGO, PAGE = re.findall(r"```(?:python|html)\n(.*?)```", _SECTION, re.S)[:3]
+
+def examples_of(page: str) -> list[str]:
+    section = (ROOT / page).read_text("utf-8").partition("## Live updates")[2]
+    return re.findall(r"```(?:python|html)\n(.*?)```", section, re.S)
+
+
+FASTAPI, PAGE, *_ = examples_of("docs/web-applications.md")
+DJANGO, *_ = examples_of("docs/reference/integrations.md")
 PROGRAMS = {
     "fastapi": FASTAPI
     + """

@@ -1,4 +1,4 @@
-"""Creates the project of docs/django.md, and uses it as the page describes."""
+"""Creates the project of examples/django, and uses it as its README describes."""
 
 import asyncio
 import json
@@ -20,7 +20,9 @@ from tests.support.pages import ROOT, commands_of
 from tests.support.polling import wait_for
 from tests.support.web.web_servers import new_browser, running
 
-PAGE = (ROOT / "docs/django.md").read_text()
+GUIDE = (ROOT / "docs/django.md").read_text()
+EXAMPLE = ROOT / "examples/django"
+README = "examples/django/README.md"
 IMPORTS = "from tests.integrations.django_example_tasks import *\n"
 
 
@@ -85,15 +87,26 @@ class Project:
         return (self.root / "worker.log").read_text()
 
 
+def files_of_the_project() -> Iterator[tuple[str, str]]:
+    """The files of the example, and the blocks of the guide that are no excerpts of them."""
+    files = {f"mysite/{path.name}": path.read_text() for path in EXAMPLE.glob("mysite/*.py")}
+    yield from files.items()
+    blocks = re.findall(r'^```python title="(.*?)"\n(.*?)^```', GUIDE, re.M | re.S)
+    assert len(blocks) == GUIDE.count("```python")
+    for name, block in blocks:
+        if name in files:
+            assert set(block.splitlines()) <= set(files[name].splitlines()), name
+        else:
+            yield name, block
+
+
 def new_project(root: Path, interpreter: Path = Path(sys.executable)) -> Project:
-    """Follow the page, with its advice for the installed version of Django."""
+    """Follow the README and the guide, with their advice for the installed version of Django."""
     root.mkdir(exist_ok=True)
     project = Project(root, interpreter)
     project.python("-m", "django", "startproject", "mysite", ".")
     [version] = re.findall(r"using Django (\d+)", (root / "mysite/settings.py").read_text())
-    files = re.findall(r'^```python title="(.*?)"\n(.*?)^```', PAGE, re.M | re.S)
-    assert len(files) == PAGE.count("```python")
-    for name, text in files:
+    for name, text in files_of_the_project():
         code = text
         if int(version) < 6:
             code = re.sub(r".*  # before Django 6: ", "", code)
@@ -105,7 +118,7 @@ def new_project(root: Path, interpreter: Path = Path(sys.executable)) -> Project
 
 
 def arguments_of(command: str) -> str:
-    [arguments] = re.findall(rf"^    {command} (.*)$", PAGE, re.M)
+    [arguments] = re.findall(rf"^    {command} (.*)$", (ROOT / README).read_text(), re.M)
     return arguments
 
 
@@ -121,7 +134,7 @@ async def order(browser: httpx.AsyncClient, site: str, cups: int) -> dict[str, A
 
 
 async def follow_the_manual(project: Project) -> None:
-    """Run the checks, the tests, gunicorn, a worker and the commands of the page."""
+    """Run the checks, the tests, gunicorn, a worker and the commands of the README."""
 
     def command_line(command: str) -> str:
         return project.python("-m", "kvorum", *command.split(), "--target", "./data")
@@ -148,7 +161,7 @@ async def follow_the_manual(project: Project) -> None:
             failed = await order(browser, site, 0)
             assert failed["status"] == "FAILED"
             job = failed["id"].removeprefix("default:")
-            sale, queues, _, schedules, dead, retry, *_ = commands_of("docs/django.md")
+            sale, queues, schedules, dead, retry = commands_of(README)
             command_line(sale)
             async with asyncio.timeout(DEADLINE_SECONDS):
                 while (await browser.get(site)).json()["price"] != 2:  # noqa: ASYNC110 - no event
