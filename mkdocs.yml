@@ -133,6 +133,7 @@ nav:
           - reference/cli.md
           - reference/settings.md
           - reference/metrics.md
+          - reference/security.md
       - Python API:
           - reference/store.md
           - reference/results.md
@@ -174,6 +175,7 @@ nav:
           - reference/disk-space.md
           - reference/restores.md
           - reference/export-programs.md
+          - reference/console.md
           - reference/compatibility.md
           - reference/platforms.md
   - Architecture:

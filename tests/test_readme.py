@@ -41,6 +41,7 @@ PAGES_FOR_DEVELOPERS = [
 ]
 CHANGES = ["CHANGELOG.md", "releases/older.md"]
 EXAMPLES = sorted(str(page.relative_to(ROOT)) for page in ROOT.glob("examples/*/README.md"))
+DEPLOYMENTS = sorted(str(page.relative_to(ROOT)) for page in ROOT.glob("deploy/**/README.md"))
 
 
 def keeps(line: str, promise: str) -> bool:
@@ -200,7 +201,7 @@ def prose_of(page: str) -> str:
     return re.sub(r"^ *```.*?^ *```", "", (ROOT / page).read_text(), flags=re.M | re.S)
 
 
-@pytest.mark.parametrize("page", [*CHANGES, *PAGES_FOR_DEVELOPERS, *EXAMPLES, *PAGES])
+@pytest.mark.parametrize("page", [*CHANGES, *PAGES_FOR_DEVELOPERS, *EXAMPLES, *DEPLOYMENTS, *PAGES])
 def test_links_lead_somewhere(page: str) -> None:
     links = re.findall(r"\]\((?!\w+://)([^)#]*)#?([^)]*)\)", prose_of(page))
     targets = [(ROOT / page if not path else (ROOT / page).parent / path, at) for path, at in links]
@@ -312,7 +313,7 @@ def root_command() -> Any:
     return typer.main.get_command(app)
 
 
-@pytest.mark.parametrize("page", [page for page in PAGES if commands_of(page)])
+@pytest.mark.parametrize("page", [page for page in (*DEPLOYMENTS, *PAGES) if commands_of(page)])
 def test_the_commands_of_a_page_exist_with_their_options(page: str) -> None:
     commands: dict[str, set[str]] = {}
     for line in commands_of(page):

@@ -4,7 +4,7 @@
 #     docker compose --file deploy/docker/compose.yaml exec n1 kvorum auth enable --admin admin
 #     docker compose --file deploy/docker/compose.yaml exec n1 kvorum status
 #
-# The second command prints the token of an administrator. docs/operations/local.md explains how programs connect, and how to
+# The second command prints the token of an administrator. README.md explains how programs connect, and how to
 # replace a node.
 name: kvorum
 

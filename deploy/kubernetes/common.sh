@@ -241,7 +241,7 @@ create_administrator() {
     token=$(in_pod kvorum-0 kvorum auth enable --admin admin) || exit 1
     k delete secret kvorum-admin --ignore-not-found
     printf %s "$token" | k create secret generic kvorum-admin --from-file=token=/dev/stdin ||
-        fail "there is no Secret kvorum-admin: docs/operations/kustomize.md explains how to create it"
+        fail "there is no Secret kvorum-admin: deploy/kubernetes/README.md explains how to create it"
 }
 
 # how_to_delete_volume ORDINAL: a member that was removed by force may have had the newest data.

@@ -1,7 +1,7 @@
 """The current problems that a node has found, on itself or on a peer, and that need an operator.
 
 Each problem appears in the log, in `kvorum status`, in the console, and in the metric behind the
-alert KvorumNodeProblem. docs/operations/monitoring.md says what to do about each kind. Unlike an
+alert KvorumNodeProblem. docs/reference/metrics.md says what to do about each kind. Unlike an
 alarm (requests/space.py), a problem does not make the cluster refuse writes.
 """
 

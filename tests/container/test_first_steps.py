@@ -11,7 +11,14 @@ import pytest
 import kvorum
 from tests.container.images import IMAGE
 from tests.kubernetes.control_plane import ControlPlane
-from tests.support.deploy.manifests import CHART_PAGE, PAGE, Object, documented, documented_files
+from tests.support.deploy.manifests import (
+    CHART_PAGE,
+    CHART_README,
+    PAGE,
+    Object,
+    documented,
+    documented_files,
+)
 from tests.support.polling import wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
@@ -105,7 +112,7 @@ def test_the_documented_pod_connects_to_the_chart(plane: ControlPlane) -> None:
     plane.must("kubectl create namespace kvorum")
     plane.must(documented("openssl rand"))
     plane.must(documented("helm upgrade --install").replace("values.yaml", "-"), values)
-    assert_the_pod_connects(plane, CHART_PAGE)
+    assert_the_pod_connects(plane, CHART_README)
 
 
 def assert_the_pod_connects(plane: ControlPlane, page: Path) -> None:

@@ -17,6 +17,7 @@ from tests.support.polling import wait_for
 pytestmark = pytest.mark.timeout(3600)
 
 PAGE: Final = ROOT / "docs/operations/local.md"
+README: Final = ROOT / "deploy/docker/README.md"
 PACKAGES: Final = """
 import importlib.metadata
 for package in importlib.metadata.distributions():
@@ -63,5 +64,5 @@ def test_the_documented_service_for_compose_serves_the_application(podman: Podma
 
 def documented_commands(heading: str) -> list[str]:
     """The arguments of each `docker` command in a section of the documentation."""
-    section = PAGE.read_text().split(f"{heading}\n")[1].split("\n## ")[0].replace("\\\n", " ")
+    section = README.read_text().split(f"{heading}\n")[1].split("\n## ")[0].replace("\\\n", " ")
     return re.findall(r"^    docker (.*)$", section, re.M)

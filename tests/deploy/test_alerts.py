@@ -64,7 +64,8 @@ def test_a_rule_uses_only_labels_of_its_result(rule: Object) -> None:
 
 
 def test_each_alert_is_explained_with_its_delay() -> None:
-    explained = re.findall(r"^\| `(Kvorum\w+)` \| (\w+) \|", PAGE.read_text(), re.M)
+    reference = (ROOT / "docs/reference/metrics.md").read_text()
+    explained = re.findall(r"^\| `(Kvorum\w+)` \| (\w+) \|", reference, re.M)
     assert explained == [(rule["alert"], rule.get("for", "0m")) for rule in rules()]
 
 

@@ -31,7 +31,7 @@ from tools.chaos import netns
 pytestmark = pytest.mark.slow
 
 COMPOSE = ROOT / "deploy/docker/compose.yaml"
-PAGE = ROOT / "docs/operations/local.md"
+PAGE = ROOT / "deploy/docker/README.md"
 NODES = ("n1", "n2", "n3", "n4")
 
 

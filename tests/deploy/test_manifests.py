@@ -17,6 +17,7 @@ from tests.support.deploy.manifests import (
     NODE_USER,
     OVERLAYS,
     PAGE,
+    README,
     Object,
     documented_hosts,
     find,
@@ -192,7 +193,8 @@ def test_the_gateways_are_reachable_and_lack_the_key_of_the_nodes(prod: list[Obj
 
 def documented_overlay(word: str, directory: Path) -> list[Object]:
     """The objects of the overlay in the documentation that contains this word."""
-    examples = re.findall(r"^```yaml\n(.*?)^```", PAGE.read_text(), re.M | re.S)
+    pages = PAGE.read_text() + README.read_text()
+    examples = re.findall(r"^```yaml\n(.*?)^```", pages, re.M | re.S)
     own = shutil.copytree(KUBERNETES, directory / "kubernetes") / "overlays/own"
     own.mkdir()
     (own / "kustomization.yaml").write_text(next(text for text in examples if word in text))

@@ -12,7 +12,7 @@ from tests.support.command_line import kvorum
 
 ROOT = Path(__file__).parents[2]
 SAMPLE = ROOT / "deploy/kvorum.toml"
-PAGE = ROOT / "docs/operations/configuration.md"
+PAGE = ROOT / "docs/architecture/process.md"
 
 
 def test_the_sample_is_valid_as_it_is_and_with_all_settings_active(tmp_path: Path) -> None:
@@ -26,7 +26,7 @@ def test_the_sample_is_valid_as_it_is_and_with_all_settings_active(tmp_path: Pat
 
 @pytest.mark.parametrize("seconds", [DRAIN_SECONDS, GRACE_SECONDS, HANDOVER_SECONDS])
 def test_the_page_has_the_time_limits_of_a_shutdown(seconds: float) -> None:
-    [end] = re.findall(r"^## Shutdown\n(.*)", PAGE.read_text(), re.M | re.S)
+    [end] = re.findall(r"^### Steps of a shutdown\n(.*?)^#", PAGE.read_text(), re.M | re.S)
     assert f"{seconds:.0f} s" in end
 
 

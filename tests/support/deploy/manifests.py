@@ -22,6 +22,9 @@ PAGE: Final = KUBERNETES.parents[1] / "docs/operations/kustomize.md"
 CHART_PAGE: Final = PAGE.with_name("kubernetes.md")
 RUNBOOKS: Final = PAGE.with_name("kubernetes-runbooks.md")
 CHART: Final = KUBERNETES.parent / "helm/kvorum"
+README: Final = KUBERNETES / "README.md"
+CHART_README: Final = CHART / "README.md"
+SECURITY: Final = KUBERNETES.parents[1] / "docs/reference/security.md"
 OVERLAYS: Final = tuple(sorted(path.name for path in (KUBERNETES / "overlays").iterdir()))
 
 ALL_FEATURES: Final[Object] = {
@@ -99,11 +102,12 @@ def pod_specs(objects: list[Object]) -> Iterator[tuple[str, Object, Object]]:
 
 
 def documented(words: str) -> str:
-    """The first indented block of commands with these words in PAGE, CHART_PAGE or RUNBOOKS.
+    """The first indented block of commands with these words in the pages about Kubernetes.
 
     A block that uses the function of another one begins with its definition.
     """
-    text = joined("".join(page.read_text("utf-8") for page in (PAGE, CHART_PAGE, RUNBOOKS)))
+    pages = (PAGE, CHART_PAGE, RUNBOOKS, README, SECURITY)
+    text = joined("".join(page.read_text("utf-8") for page in pages))
     blocks: list[str] = re.findall(r"(?<=\n\n)(?: {4}.*\n)+", text)
     block = next(block for block in blocks if words in block)
     needs_function = "$(host_names " in block and _host_names() not in block

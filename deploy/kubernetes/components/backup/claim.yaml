@@ -11,7 +11,7 @@ metadata:
   annotations:
     argocd.argoproj.io/sync-options: Delete=false,Prune=false
     kustomize.toolkit.fluxcd.io/prune: disabled
-  # kubectl has no such annotation, so its deletions wait. docs/operations/kubernetes-runbooks.md
+  # kubectl has no such annotation, so its deletions wait. deploy/kubernetes/README.md
   # shows how to use the volume again, and how to delete it.
   finalizers:
     - kvorum/keep-backups

@@ -1,5 +1,5 @@
 # Gateways that serve etcd's API for the namespace `etcd` of a cluster with TLS.
-# docs/operations/kustomize.md explains how to create the namespace and the Secret kvorum-etcd.
+# deploy/kubernetes/README.md explains how to create the namespace and the Secret kvorum-etcd.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 

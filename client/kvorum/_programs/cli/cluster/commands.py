@@ -265,8 +265,16 @@ def partition(
 ) -> None:
     """Simulate a network partition: the given nodes cannot reach the other nodes.
 
-    Clients can still reach all nodes. The command needs Linux and root permissions. It replaces an
-    existing partition. The partition also remains when nodes restart, until `heal` or `down`.
+    Clients can still reach all nodes. Each namespace continues on the side that has most of its
+    replicas. The other side answers only stale reads. A node that you add meanwhile can reach both
+    sides.
+
+    The command replaces an existing partition. The partition also remains when nodes restart, until
+    `heal` or `down`.
+
+    The command needs Linux, root permissions, nftables and cgroup2. During a partition, `up`,
+    `restart` and `down` also need root, and only root can stop nodes that root has started. Without
+    root, use `pause`, but a paused node does not answer clients either.
     """
     cluster = _cluster(directory)
     names = [_resolve(cluster, node) for node in nodes]

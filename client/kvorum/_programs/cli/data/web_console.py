@@ -70,7 +70,7 @@ def web_console(
 
     The console uses your credentials. Everybody who has its address with the token has your
     permissions, in all namespaces: --namespace only selects the first page.
-    Press Ctrl-C to stop it.
+    Press Ctrl-C to stop it. docs/reference/console.md has its limits and its protections.
     """
     try:
         from kvorum._programs.console import context, monitor, server  # noqa: PLC0415 - of an extra

@@ -65,7 +65,7 @@ def apply(
 
     The command prints each change. A mistake in one entry does not stop the others. The command is
     idempotent: running it again changes nothing. It never drops a namespace.
-    docs/operations/apply.md describes the file.
+    docs/operations/apply.md describes the file, and docs/reference/apply.md has all rules.
     """
     from kvorum._programs.apply import declaration, reconciliation  # noqa: PLC0415 - imports grpc
 

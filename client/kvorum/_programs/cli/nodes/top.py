@@ -89,10 +89,18 @@ def top(
 ) -> None:
     """Show the roles, rates, latencies and disk usage of all nodes continuously.
 
-    Administrators also see the busiest keys, prefixes and clients, by calls and by bytes.
+    Administrators also see the busiest keys, prefixes and clients, by calls and by bytes, added up
+    over the listed nodes. A client is a connection and its user. On its machine, `ss -tnp` shows
+    the process of the port. Behind a proxy, the address is that of the proxy.
+
+    The nodes sample calls only while this command runs, and each sample is a line in the audit log.
+    Above 1,000 keys per node and interval, the figures are estimates, and can miss rare calls. The
+    keys of a transaction share its bytes equally. Watches are not counted. Values never appear, and
+    a part of a key that looks like a token, with 20 characters or more, needs --full-keys.
 
     Rates, latencies and keys include all namespaces. Roles and log positions are those of
-    `default`, or of the group that --namespace names.
+    `default`, or of the group that --namespace names. The latencies are estimates, which can be
+    wrong by a factor of two.
 
     Press q or Ctrl-C to exit. With --once, the exit status is 1 if no node answers.
     """

@@ -49,6 +49,15 @@ def verify(
     If a minority of the members has different data, these members stop and must be replaced. The
     exit status is 1 then, and also if no majority has the same data. A member that does not answer
     is reported as `unknown`, which is not an error.
+
+    Each member reads all of its data, which can take a minute for each GB. If no majority has the
+    same data, all members are `unknown` and none stops. The leader logs the hash of each member.
+
+    A corrupt member keeps the file CORRUPT in its data directory. If only such a directory is left,
+    delete this file, so that `kvorum recover` can open it.
+
+    The members also compare their data by themselves. Their setting `verify_interval_seconds`
+    changes the interval, and must be the same on all of them.
     """
     name = choose_namespace(choose_target(target), namespace)
     with console.err().status(_WAITING) as spinner:
