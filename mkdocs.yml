@@ -165,7 +165,6 @@ nav:
           - reference/patterns/chunked.md
           - reference/patterns/permissions.md
           - reference/patterns/toolkit.md
-          - patterns/protocol.md
       - Special cases:
           - reference/process.md
           - reference/partitions.md
