@@ -104,7 +104,7 @@ async def test_writes_keep_their_order_while_routes_change(
     While no node fails, the writes of a store are also applied in the order in which they began.
     """
     monkeypatch.setattr(advice, "ADVICE_SECONDS", 0.5)
-    monkeypatch.setattr(blocking_sessions, "OPENING_CALLS", 1)
+    monkeypatch.setattr(blocking_sessions, "START_SECONDS", 0.0)
     nodes, network = cluster
     async with running_writers(nodes.target) as without_faults:
         for name in 2 * await nodes.followers():

@@ -22,7 +22,7 @@ from kvorum._transport.cluster import blocking_sessions
 from tests.support.client.fake_server import FakeNode
 from tests.support.command_line import Store
 from tests.support.command_line import kvorum as run
-from tests.support.eventually import DEADLINE_SECONDS
+from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.node.secured import SecuredNode, create_certificates, secured_node
 from tools.releases import promises, surface
 
@@ -135,19 +135,14 @@ def test_the_helper(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @effect_of("KVORUM_BLOCKING_SESSIONS")
 @pytest.mark.parametrize(("value", "streams"), [("0", 1), ("1", 2)])
 async def test_blocking_sessions(monkeypatch: pytest.MonkeyPatch, value: str, streams: int) -> None:
-    def count_streams() -> int:
-        with kvorum.open_sync(fake.address, timeout=DEADLINE_SECONDS) as kv:
-            for number in range(10):
-                kv.put("a", number)
-            return fake.open_streams
-
-    monkeypatch.setattr(blocking_sessions, "OPENING_CALLS", 2)
-    for name in ("OPENING_SECONDS", "IDLE_SECONDS"):
-        monkeypatch.setattr(blocking_sessions, name, 3600.0)
+    monkeypatch.setattr(blocking_sessions, "START_SECONDS", 0.0)
     monkeypatch.setenv("KVORUM_BLOCKING_SESSIONS", value)
     async with FakeNode("n1") as fake:
         fake.follow(fake, term=1)
-        assert await asyncio.to_thread(count_streams) == streams
+        with kvorum.open_sync(fake.address, timeout=DEADLINE_SECONDS) as kv:
+            for number in range(10):
+                await asyncio.to_thread(kv.put, "a", number)
+            await eventually(lambda: fake.open_streams == streams)
 
 
 @effect_of("KVORUM_LOCK", "KVORUM_FENCING_TOKEN")

@@ -10,6 +10,8 @@ Rules:
 - gRPC does not report the end of a connection. When the limit is reached, a new client waits for a
   *review*, which asks the system for the open connections. The wait also slows down its retries.
 - A review closes the connections of refused clients that have given up, because gRPC cannot.
+- An *optional* connection, which only makes a client faster, never costs another client its place.
+  It is admitted while half of the room is free, and a review closes it when the room has run out.
 """
 
 import asyncio
@@ -30,6 +32,8 @@ from kvorum_node.background import cancel_tasks
 REVIEW_SECONDS: Final = 1.0
 """The pause after a review that has found no room."""
 _WARNING_SECONDS: Final = 60.0
+_OPTIONAL_REVIEW_SECONDS: Final = 10.0
+"""How often refused optional connections cause a review, because others may have ended."""
 
 LIMITED_METHODS: Final = frozenset(
     {
@@ -57,52 +61,75 @@ class ClientConnections:
         """`is_for_memory` says whether `memory_bytes` or the open files determine `port_limit`."""
         self.admitted: Final[set[str]] = set()
         """It includes the connections that have ended since the last review."""
+        self._optional: set[str] = set()
         self._node = node
         self._maximum = port_limit - port_limit // 8
         self._is_for_memory = is_for_memory
         self._waiting: dict[str, asyncio.Future[None]] = {}
         self._refused: set[str] = set()
         self._reviewing: asyncio.Task[None] | None = None
-        self._warned_at = -math.inf
+        self._warned_at = self._reviewed_at = -math.inf
 
     async def admit(self, peer: str) -> None:
         """Admit a connection. Raises Overloaded if there is no room."""
+        self._optional.discard(peer)  # A proxy may use it for other calls too.
         if peer not in self.admitted and not self._take_room(peer):
             if peer not in self._waiting:
                 self._waiting[peer] = asyncio.get_running_loop().create_future()
-            if self._reviewing is None or self._reviewing.done():
-                self._reviewing = asyncio.create_task(self._review_while_full(), name="connections")
+            self._start_review()
             await asyncio.shield(self._waiting[peer])
         if peer not in self.admitted:
             raise self._overloaded()
+
+    def admit_optional(self, peer: str) -> None:
+        """Admit a connection that its client can do without, or raise Overloaded at once."""
+        if peer in self._optional or self._used < self._maximum // 2:
+            self._optional.add(peer)
+            return
+        if asyncio.get_running_loop().time() >= self._reviewed_at + _OPTIONAL_REVIEW_SECONDS:
+            self._start_review()
+        raise Overloaded(f"{self._node} has no room for optional connections")
 
     async def close(self) -> None:
         if self._reviewing is not None:
             await cancel_tasks(self._reviewing)
 
+    @property
+    def _used(self) -> int:
+        return len(self.admitted) + len(self._optional)
+
     def _take_room(self, peer: str) -> bool:
-        if len(self.admitted) >= self._maximum:
+        if self._used >= self._maximum:
             return False
         self.admitted.add(peer)
         self._refused.discard(peer)
         return True
 
+    def _start_review(self) -> None:
+        if self._reviewing is None or self._reviewing.done():
+            self._reviewing = asyncio.create_task(self._review_while_full(), name="connections")
+
     async def _review_while_full(self) -> None:
+        await self._review()
         while self._waiting or self._refused:
-            await self._review()
             if self._refused:
                 await asyncio.sleep(REVIEW_SECONDS)
+            await self._review()
 
     async def _review(self) -> None:
-        known = tuple(self.admitted | self._refused)
+        known = tuple(self.admitted | self._optional | self._refused)
         try:
             descriptors = await asyncio.to_thread(_find_open, known)
         except (OSError, psutil.Error) as error:  # gRPC still enforces the limit of the port
             logger.warning("%s cannot list its connections: %s", self._node, error)
             descriptors = {}
-        self.admitted.difference_update(peer for peer in known if peer not in descriptors)
+        for peers in (self.admitted, self._optional):
+            peers.difference_update(peer for peer in known if peer not in descriptors)
         waiting, self._waiting = self._waiting, {}
-        for peer in self._refused - waiting.keys():
+        unwanted = self._refused - waiting.keys()
+        if self._used + len(waiting) > self._maximum:
+            unwanted, self._optional = unwanted | self._optional, set()
+        for peer in unwanted:
             if peer in descriptors:
                 _shut_down(descriptors[peer], peer)
         self._refused = set()
@@ -110,7 +137,7 @@ class ClientConnections:
             if peer not in self.admitted and not self._take_room(peer):
                 self._refused.add(peer)
             reviewed.set_result(None)
-        now = asyncio.get_running_loop().time()
+        now = self._reviewed_at = asyncio.get_running_loop().time()
         if self._refused and now >= self._warned_at + _WARNING_SECONDS:
             self._warned_at = now
             logger.warning("%s", self._overloaded())

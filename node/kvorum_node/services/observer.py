@@ -14,6 +14,7 @@ from typing import Any, Final
 import grpc
 import grpc.aio
 
+from kvorum._base.network.relaying import IS_OPTIONAL
 from kvorum._base.protocol.status import to_status
 from kvorum.errors import KvorumError
 from kvorum_node.budget import RETRY_DELAY_MS, Budget
@@ -123,8 +124,8 @@ def _observe(
         if authenticator is not None:
             await authenticator.admit(path, context)
         try:
-            if connections and peer not in connections.admitted and not _is_forwarded(context):
-                await connections.admit(peer)
+            if connections and peer not in connections.admitted:
+                await _admit_connection(connections, peer, context)
             if handler.request_streaming:
                 return requests
             request = await arrivals.receive(context)
@@ -151,8 +152,12 @@ def _observe(
     return observed
 
 
-def _is_forwarded(context: Context) -> bool:
-    return FORWARDED in dict(context.invocation_metadata() or ())
+async def _admit_connection(connections: ClientConnections, peer: str, context: Context) -> None:
+    metadata = dict(context.invocation_metadata() or ())
+    if IS_OPTIONAL in metadata.items():
+        connections.admit_optional(peer)
+    elif FORWARDED not in metadata:
+        await connections.admit(peer)
 
 
 class _Observation:

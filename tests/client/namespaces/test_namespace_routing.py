@@ -73,7 +73,7 @@ async def connected(cluster: NodeGroup) -> Sockets:
 async def test_all_groups_share_one_connection_of_each_kind_to_a_node(
     cluster: NodeGroup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(blocking_sessions, "OPENING_CALLS", 2)
+    monkeypatch.setattr(blocking_sessions, "START_SECONDS", 0.0)
     monkeypatch.setattr(blocking_sessions, "IDLE_SECONDS", 3600.0)
     await cluster.create("cache", partitions=15)
     sockets = await connected(cluster)
@@ -95,7 +95,7 @@ async def test_all_groups_share_one_connection_of_each_kind_to_a_node(
                 assert entry.value == number
 
         await asyncio.to_thread(use_until_all_block)
-        assert sockets.by_node == [2] * 5
+        await eventually(lambda: sockets.by_node == [2] * 5)
         threads = threading.active_count()
         watches = [store.watch("k") for store in stores]
         for watch in watches:
@@ -109,7 +109,7 @@ async def test_all_groups_share_one_connection_of_each_kind_to_a_node(
 async def test_a_hanging_blocking_call_keeps_no_other_session_open(
     cluster: NodeGroup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(blocking_sessions, "OPENING_CALLS", 2)
+    monkeypatch.setattr(blocking_sessions, "START_SECONDS", 0.0)
     monkeypatch.setattr(blocking_sessions, "IDLE_SECONDS", 3600.0)
     leader = await cluster.leader()
     with kvorum.open_sync(target(leader), timeout=50) as blocking:

@@ -2,8 +2,11 @@
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator
+import math
+import time
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -21,10 +24,13 @@ from kvorum import (
 from kvorum._base.platform import grpc_stream
 from kvorum._base.threads.loop_thread import LoopThread
 from kvorum._programs.local_cluster.cluster import LocalCluster
-from kvorum._transport.cluster import advice, blocking_sessions
+from kvorum._transport.cluster import advice, blocking_sessions, blocking_timer
+from kvorum._transport.cluster.blocking_channels import BlockingChannels
+from kvorum._transport.cluster.blocking_timer import BlockingTimer
 from kvorumpb.v1.kv_pb2 import Leadership, SessionResponse
+from tests.support.client.backends import backend_of, has_blocking_session
 from tests.support.client.fake_server import FakeNode, Nodes, first, silent, succeed, target_of
-from tests.support.eventually import eventually
+from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.programs import run_program
 
 pytestmark = pytest.mark.slow
@@ -32,8 +38,8 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(autouse=True)
 def _open_early(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(blocking_sessions, "OPENING_CALLS", 2)
-    monkeypatch.setattr(blocking_sessions, "OPENING_SECONDS", 3600.0)
+    monkeypatch.setattr(blocking_sessions, "START_SECONDS", 0.0)
+    monkeypatch.setattr(blocking_sessions, "LOOP_TURN_SECONDS", 3600.0)
     monkeypatch.setattr(blocking_sessions, "IDLE_SECONDS", 3600.0)
 
 
@@ -49,15 +55,20 @@ def handed_over(monkeypatch: pytest.MonkeyPatch) -> list[object]:
 async def busy(nodes: Nodes, handed_over: list[object]) -> AsyncIterator[SyncKV]:
     """A store whose last write has used a blocking session."""
     kv = await asyncio.to_thread(kvorum.open_sync, target_of(nodes[0]), timeout=60)
-    for _ in range(10):
-        handed_over.clear()
-        await asyncio.to_thread(kv.put, "a", 1)
-        if not handed_over:
-            break
-    assert handed_over == []
+    await until_direct(kv, handed_over)
     yield kv
     await asyncio.to_thread(kv.close)
     await eventually(lambda: not nodes[0].open_streams)
+
+
+async def until_direct(kv: SyncKV, handed_over: list[object]) -> None:
+    """Write until a call has used a blocking session."""
+    async with asyncio.timeout(DEADLINE_SECONDS):
+        while True:
+            handed_over.clear()
+            await asyncio.to_thread(kv.put, "a", 1)
+            if not handed_over:
+                return
 
 
 def origin(node: FakeNode, index: int = -1) -> tuple[int, int, int]:
@@ -123,17 +134,37 @@ async def test_a_refused_write_is_retried(nodes: Nodes, busy: SyncKV, error: Exc
     assert len(nodes[0].calls) == before + 2
 
 
-async def test_a_slow_write_is_not_sent_again(nodes: Nodes, busy: SyncKV) -> None:
-    """The retry would get only the results that the cluster has stored."""
+async def test_an_overloaded_node_gets_no_new_connection(
+    nodes: Nodes, busy: SyncKV, handed_over: list[object]
+) -> None:
+    opened, nodes[0].script = nodes[0].sessions_opened, first(lambda _: Overloaded("busy"))
+    await asyncio.to_thread(busy.put, "a", 2)
+    await until_direct(busy, handed_over)
+    assert nodes[0].sessions_opened == opened
+
+
+@pytest.mark.parametrize("call", [lambda kv: kv.put("a", 2), lambda kv: kv.get("a")])
+async def test_a_slow_call_is_not_sent_again(
+    nodes: Nodes, busy: SyncKV, call: Callable[[SyncKV], object]
+) -> None:
+    """A retry would repeat the work, and that of a write would get only the stored results."""
     n1, n2, _ = nodes
     before, asked, n1.script = len(n1.calls), n2.sessions_opened, silent
     n1.lead(term=1, members=nodes)
-    writing = asyncio.create_task(asyncio.to_thread(busy.put, "a", 2))
+    calling = asyncio.create_task(asyncio.to_thread(call, busy))
     await eventually(lambda: n2.sessions_opened > asked)  # the client has lost its patience
     await eventually(lambda: len(n1.calls) > before)
     n1.answer(n1.calls[-1])
-    await writing
+    await calling
     assert len(n1.calls) == before + 1
+
+
+async def test_a_read_leaves_a_silent_leader_for_its_successor(nodes: Nodes, busy: SyncKV) -> None:
+    n1, n2, _ = nodes
+    n1.script = silent
+    n1.lead(term=1, members=nodes)
+    n2.lead(term=2)
+    assert (await asyncio.to_thread(busy.get, "b")).value == "value of b"
 
 
 async def test_a_stale_read_leaves_a_silent_leader(nodes: Nodes, busy: SyncKV) -> None:
@@ -147,7 +178,6 @@ async def test_reads_go_to_the_advised_follower_until_it_is_silent(
 ) -> None:
     n1, n2, _ = nodes
     monkeypatch.setattr(advice, "ADVICE_SECONDS", 3600.0)
-    monkeypatch.setattr(blocking_sessions, "OPENING_SECONDS", 0.1)
     leadership = Leadership(term=1, leader="n1", address=n1.address, read_from=n2.address)
     leadership.members.extend(node.address for node in nodes)
     n1.say(SessionResponse(leadership=leadership))
@@ -194,11 +224,106 @@ async def test_closing_ends_a_waiting_write(nodes: Nodes, busy: SyncKV) -> None:
     assert raised.value.maybe_applied
 
 
+def timer_of(kv: SyncKV) -> BlockingTimer:
+    return backend_of(kv)._connections.blocking.timer
+
+
+class Clock:
+    """The time of the blocking sessions, which passes only when a test adds to it."""
+
+    def __init__(self) -> None:
+        self.now = float(int(time.monotonic()))
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch, _open_early: None) -> Clock:
+    clock = Clock()
+    monkeypatch.setattr(blocking_sessions, "START_SECONDS", 0.05)
+    monkeypatch.setattr(blocking_sessions, "LOOP_TURN_SECONDS", 5.0)
+    for module in (blocking_sessions, blocking_timer):
+        monkeypatch.setattr(module, "monotonic", lambda: clock.now)
+    return clock
+
+
+async def test_a_worker_with_one_call_in_a_second_has_a_session(
+    nodes: Nodes, clock: Clock, handed_over: list[object]
+) -> None:
+    """Each fifth call keeps the stream of the event loop from being idle."""
+    with kvorum.open_sync(target_of(nodes[0]), timeout=60) as kv:
+        while not has_blocking_session(backend_of(kv)):
+            clock.now += 1
+            await asyncio.to_thread(kv.put, "a", 1)
+        await until_direct(kv, handed_over)
+        handed_over.clear()
+        for _ in range(10):
+            clock.now += 1
+            await asyncio.to_thread(kv.put, "a", 1)
+        assert len(handed_over) == 2
+
+
+async def test_scripts_and_rare_requests_open_no_connection(nodes: Nodes, clock: Clock) -> None:
+    with kvorum.open_sync(target_of(nodes[0]), timeout=60) as kv:
+        for pause in (10, 0.01, 0.01) * 5:
+            clock.now += pause
+            await asyncio.to_thread(kv.put, "a", 1)
+            assert not has_blocking_session(backend_of(kv))
+
+
+async def test_sessions_that_serve_no_call_become_rare(nodes: Nodes, clock: Clock) -> None:
+    """This happens if a node has no room for them."""
+    n1, real = nodes[0], BlockingChannels.open
+    with (
+        patch.object(BlockingChannels, "open", autospec=True, side_effect=real) as opening,
+        kvorum.open_sync(target_of(n1), timeout=60) as kv,
+    ):
+        await asyncio.to_thread(kv.put, "a", 1)
+        n1._leadership.cluster_id = "other"  # for new streams
+        for _ in range(100):
+            clock.now += 1
+            timer_of(kv).check_by(-math.inf)  # The event loop has the real time.
+            await asyncio.to_thread(kv.put, "a", 1)
+    assert 2 <= opening.call_count <= 4
+
+
+async def test_calls_rarely_wake_the_event_loop(
+    nodes: Nodes, clock: Clock, handed_over: list[object], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(blocking_sessions, "START_SECONDS", 0.0)
+    checks, check = [], BlockingTimer.check
+    monkeypatch.setattr(BlockingTimer, "check", lambda timer: checks.append(1) or check(timer))
+    with kvorum.open_sync(target_of(nodes[0]), timeout=60) as kv:
+        await until_direct(kv, handed_over)
+        checks.clear()
+        for _ in range(50):
+            await asyncio.to_thread(kv.get, "a")
+        assert len(checks) < 25
+        clock.now += 1
+        await eventually(lambda: clock.now + 3000 < timer_of(kv)._due < math.inf)  # its idle time
+
+
+async def test_a_session_ends_with_the_leadership_of_its_node(nodes: Nodes, busy: SyncKV) -> None:
+    n1, n2, _ = nodes
+    n2.lead(term=2)
+    n1.follow(n2, term=2)
+    await eventually(lambda: not n1.open_streams)
+
+
+async def test_a_write_to_a_stopped_cluster_is_known_not_to_be_applied(
+    nodes: Nodes, busy: SyncKV
+) -> None:
+    await nodes[0].stop()
+    await eventually(lambda: not has_blocking_session(backend_of(busy)))
+    with pytest.raises(kvorum.KvorumError) as raised:
+        await asyncio.to_thread(busy.put, "a", 2, timeout=0.2)
+    assert not raised.value.maybe_applied
+
+
 async def test_an_idle_session_ends(
     nodes: Nodes, busy: SyncKV, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert nodes[0].open_streams == 2
-    monkeypatch.setattr(blocking_sessions, "IDLE_SECONDS", 0.0)
+    monkeypatch.setattr(blocking_sessions, "IDLE_SECONDS", 0.2)
+    await asyncio.to_thread(busy.get, "a")
     await eventually(lambda: nodes[0].open_streams == 1)
 
 
@@ -222,13 +347,10 @@ async def test_a_variable_turns_the_sessions_off(
 ) -> None:
     monkeypatch.setenv("KVORUM_BLOCKING_SESSIONS", setting)
 
-    def count_streams() -> int:
-        with kvorum.open_sync(target_of(nodes[0]), timeout=60) as kv:
-            for number in range(10):
-                kv.put("a", number)
-            return nodes[0].open_streams
-
-    assert await asyncio.to_thread(count_streams) == streams
+    with kvorum.open_sync(target_of(nodes[0]), timeout=60) as kv:
+        for number in range(10):
+            await asyncio.to_thread(kv.put, "a", number)
+        await eventually(lambda: nodes[0].open_streams == streams)
 
 
 def test_a_wrong_value_of_the_variable_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -260,7 +382,7 @@ BUSY = """
 import random, signal, kvorum
 from kvorum._transport.cluster import blocking_sessions
 from kvorum._base.threads.loop_thread import LoopThread
-blocking_sessions.OPENING_CALLS, blocking_sessions.OPENING_SECONDS = 2, 3600
+blocking_sessions.START_SECONDS = 0
 kv = kvorum.open_sync(target, timeout=60)
 passed, call = [], LoopThread.call
 LoopThread.call = lambda *all: passed.append(1) or call(*all)
@@ -308,9 +430,8 @@ print(until_direct(lambda: kv.get("a")).value)
 @pytest.mark.slow
 @pytest.mark.asyncio(loop_scope="session")
 async def test_each_write_is_applied_once_while_leaders_are_killed(
-    three_nodes: LocalCluster, monkeypatch: pytest.MonkeyPatch, handed_over: list[object]
+    three_nodes: LocalCluster, handed_over: list[object]
 ) -> None:
-    monkeypatch.setattr(blocking_sessions, "OPENING_SECONDS", 0.1)
     sums, direct, stopping = [], [], False
 
     def count() -> None:

@@ -10,6 +10,7 @@ import pytest
 
 import kvorum
 from kvorum._base.network.channels import connect
+from kvorum._base.network.relaying import IS_OPTIONAL
 from kvorum._base.protocol.status import from_rpc_error
 from kvorum._programs.admin.cluster import ClusterAdmin
 from kvorum._programs.local_cluster.processes import free_ports
@@ -76,6 +77,31 @@ async def test_a_store_reports_the_refusal_and_connects_when_there_is_room(
         await eventually_fails(lambda: kv.get("a", timeout=0.2), "refuses new clients")
         await admitted[0].close()
         assert await kv.put("a", 1, timeout=DEADLINE_SECONDS) > 0
+
+
+async def test_optional_connections_cost_no_client_its_place(
+    admitted: list[grpc.aio.Channel], address: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def is_refused(channel: grpc.aio.Channel) -> bool:
+        try:
+            await get(channel, metadata=[IS_OPTIONAL])
+        except grpc.aio.AioRpcError as error:
+            return "no room for optional connections" in str(error)
+        return False
+
+    monkeypatch.setattr(connections, "_OPTIONAL_REVIEW_SECONDS", 0.0)
+    async with AsyncExitStack() as stack:
+        optional, second = [await stack.enter_async_context(connect(address)) for _ in range(2)]
+        assert await is_refused(optional)
+        leaving = admitted[CLIENTS // 2 - 1 :]
+        for channel in leaving:
+            await channel.close()
+        while await is_refused(optional):  # until a review has noticed the room
+            pass
+        assert await is_refused(second)
+        for _ in leaving:
+            await get(await stack.enter_async_context(connect(address)))
+        await eventually(lambda: optional.get_state() is grpc.ChannelConnectivity.IDLE)
 
 
 @pytest.mark.parametrize("has_tls", [False, True])

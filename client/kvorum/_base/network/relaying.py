@@ -21,6 +21,10 @@ ACCEPTS_REDIRECTS: Final = ("kvorum-redirect", "true")
 WANTS_FORWARDING: Final = ("kvorum-forward", "true")
 """Metadata of a session: a follower forwards small writes to the leader."""
 
+IS_OPTIONAL: Final = ("kvorum-optional", "true")
+"""Metadata of a session: the client also works without this connection, so a node with many
+connections may refuse or close it."""
+
 HEAD_START_SECONDS: Final = 0.1
 """How long the client waits for a member before it also tries a relay. A firewall that drops
 packets causes no error, only this delay."""

@@ -59,6 +59,8 @@ class BlockingStream:
             if shared.streams == 1:
                 _protect_from_signals(inner)
             self._next_event = inner.next_call_event
+            self._state_of = inner.check_connectivity_state
+            self._ready = _cygrpc.ConnectivityState.ready
             self._send = _cygrpc.SendMessageOperation
             self._receive = _cygrpc.ReceiveMessageOperation
             self._cancelled = _cygrpc.StatusCode.cancelled
@@ -74,6 +76,14 @@ class BlockingStream:
         except (AttributeError, KeyError, TypeError, ValueError) as error:
             release()
             raise Unsupported(f"gRPC {grpc.__version__}: {error!r}") from None
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the channel has a connection now. Any thread may ask, without the lock."""
+        try:
+            return bool(self._state_of(False) == self._ready)
+        except ValueError:  # The channel was closed.
+            return False
 
     def exchange(self, message: bytes | None) -> bytes | None:
         """Send the message unless it is None. Return the next message; None if the RPC has ended.

@@ -14,6 +14,7 @@ Calls:
 Faster ways for the first attempt of a call:
 
     blocking_sessions.py  streams that the calling thread drives; blocking_channels.py opens them
+    blocking_timer.py     wakes the event loop when such a stream needs a check
     follower_calls.py     the stream to a follower; advice.py says when to use it
 
 Watches:

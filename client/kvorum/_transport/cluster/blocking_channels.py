@@ -1,13 +1,15 @@
 """Opens the gRPC streams that the calling thread drives itself (_base/platform/grpc_stream.py)."""
 
-import math
 from collections.abc import Sequence
+from typing import Final
 
 from kvorum._base.network.channels import connect_blocking, host_name_of
 from kvorum._base.network.host_names import last_addresses
+from kvorum._base.network.relaying import IS_OPTIONAL
 from kvorum._base.platform.grpc_stream import BlockingChannel, BlockingStream, Unsupported
 from kvorum._base.security.connection import Security
 from kvorum._base.switches import BLOCKING_SESSIONS_VARIABLE, read_switch
+from kvorum._transport.cluster.blocking_timer import BlockingTimer
 from kvorum.errors import Unavailable
 
 __all__ = ["BlockingChannel", "BlockingChannels", "BlockingStream", "Unsupported"]
@@ -17,9 +19,7 @@ class BlockingChannels:
     """The blocking channels of a store. A channel is closed together with its last stream."""
 
     def __init__(self, security: Security) -> None:
-        self.misses = 0
-        """The calls since `counted_since` that have found no stream. Any thread counts them."""
-        self.counted_since = -math.inf
+        self.timer: Final = BlockingTimer()
         self._security = security
         self._channels: dict[tuple[str, frozenset[str], object], BlockingChannel] = {}
 
@@ -32,7 +32,7 @@ class BlockingChannels:
         """
         if not read_switch(BLOCKING_SESSIONS_VARIABLE, default=True):
             raise Unsupported(f"{BLOCKING_SESSIONS_VARIABLE} is 0")
-        metadata = (*metadata, *self._security.metadata())
+        metadata = (*metadata, IS_OPTIONAL, *self._security.metadata())
         name = host_name_of(address)
         addresses = last_addresses(name)
         if name and not addresses:
