@@ -113,6 +113,21 @@ async def test_features_are_compared_with_another_version_and_with_peers() -> No
     assert rows["three nodes: peak memory"]["other"] > 0
 
 
+async def test_a_worker_is_compared_with_another_version() -> None:
+    options = (
+        "--rounds=1",
+        "--seconds=0.1",
+        "--rate=50",
+        "--no-peers",
+        "--only=blocking: request$",
+    )
+    callers = ("--callers=threads", "--callers=gevent")
+    rows = await results_of("worker", f"--other={sys.executable}", *options, *callers)
+    assert [row["client"] for row in rows] == ["this", "other"] * 2
+    assert all(row["cpu_us"] > 0 < row["nodes_cpu_us"] for row in rows)
+    assert rows[0]["to_other"] == rows[0]["cpu_us"] / rows[1]["cpu_us"]
+
+
 @pytest.mark.timeout(300)
 async def test_both_stores_get_the_delays_of_a_data_center() -> None:
     if reason := datacenter.missing():

@@ -62,6 +62,14 @@ def keys(
     return {name: call for one in sizes.items() for name, call in of_size(*one).items()}
 
 
+def requests(
+    work: Work, put: Callable[[str, bytes], object], get: Callable[[str], object]
+) -> Calls:
+    value = random.Random(0).randbytes(100_000 if work.large else 256)
+    put(work.name, value)
+    return {"request": lambda _: (get(work.name), get(work.name), put(work.name, value))}
+
+
 def batches(
     work: Work, put: Callable[[Mapping[str, Any]], object], get: Callable[[Sequence[str]], object]
 ) -> Calls:

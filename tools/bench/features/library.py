@@ -63,6 +63,11 @@ def key(work: Work) -> Calls:
     return common.keys(partial(kv.put, type="bytes"), partial(kv.get, type="bytes"), (1, 20))
 
 
+def blocking(work: Work) -> Calls:
+    kv = opened(work)
+    return common.requests(work, partial(kv.put, type="bytes"), partial(kv.get, type="bytes"))
+
+
 def range_(work: Work) -> Calls:
     kv, prefix = opened(work), f"{work.name}:"
     return {
@@ -219,7 +224,13 @@ async def asyncio_(work: Work) -> Calls:
     async def value(reading: Any) -> object:
         return (await reading).value
 
+    async def request(_: int) -> None:
+        await value(kv.get(work.name))
+        await value(kv.get(work.name))
+        await kv.put(work.name, work.record(0))
+
     return {
+        "request": request,
         "get": lambda _: value(kv.get(work.name)),
         "put": lambda number: kv.put(work.key(number), work.record(number)),
         "get_by": lambda _: value(users.get_by("email", email(0))),

@@ -28,6 +28,11 @@ def key(work: Work) -> Calls:
     return common.keys(client.set, client.get, (1, 20))
 
 
+def blocking(work: Work) -> Calls:
+    client = _opened(work)
+    return common.requests(work, client.set, client.get)
+
+
 def range_(work: Work) -> Calls:
     client = _opened(work)
 

@@ -17,18 +17,22 @@ from dataclasses import dataclass, field
 from importlib import import_module
 from itertools import count, islice
 from pathlib import Path
+from statistics import median
 from typing import Any, Final
 
 import psutil
 
+from tools.bench.features import pace
 from tools.bench.features.cases import Calls, Work
 
+WARM_UP_REQUESTS: Final = 5
+WARM_UP_PAUSE_SECONDS: Final = 0.04
 PLAIN: Final = ("key", "range", "watch", "expiring")
 FUNCTIONS: Final = {
     "kvorum": {
         "library": (
             *(*PLAIN, "start", "transfer", "collection", "cache", "flag", "web", "queue"),
-            *("paginator", "asyncio"),
+            *("paginator", "asyncio", "blocking"),
         ),
         "integrations": (
             *("django", "cachelib", "limits", "starlette", "openfeature", "opentelemetry"),
@@ -41,7 +45,7 @@ FUNCTIONS: Final = {
         "integrations": ("django",),
     },
     "Redis": {
-        "redis_server": (*PLAIN, "start", "cache", "web", "queue"),
+        "redis_server": (*PLAIN, "start", "cache", "web", "queue", "blocking"),
         "integrations": ("django", "cachelib", "limits"),
     },
     "etcd": {"etcd": (*PLAIN, "paginator", "gateway")},
@@ -71,6 +75,8 @@ class Worker:
     group: str
     directory: str
     servers: list[int]
+    prefix: str
+    """Of its names in the store, which other workers may use too."""
     _runner: asyncio.Runner = field(default_factory=asyncio.Runner)
     _stack: AsyncExitStack = field(default_factory=AsyncExitStack)
     _numbers: Iterable[int] = field(default_factory=count)
@@ -83,7 +89,8 @@ class Worker:
         self.close()
         module = vars(import_module(f"{__package__}.{module_of(self.store, self.group)}"))
         function = module.get(f"{self.group}_") or module[self.group]
-        name, directory = f"{self.group}-{'large' if large else 'small'}", Path(self.directory)
+        name = f"{self.prefix}{self.group}-{'large' if large else 'small'}"
+        directory = Path(self.directory)
         calls = function(
             Work(self.store, self.target, name, records, large, directory, self._stack)
         )
@@ -107,6 +114,28 @@ class Worker:
         began = now()
         self._repeat(self._calls[case], calls)
         return now() - began
+
+    def serve(self, case: str, callers: str, rate: float, seconds: float) -> dict[str, float]:
+        """Make one call of the case in each request, and return the figures of a request."""
+
+        def requests(count: int, pause_seconds: float) -> list[float]:
+            call, numbers = self._calls[case], islice(self._numbers, count)
+            if self._is_async:
+                return self._runner.run(pace.serve_in_loop(call, numbers, pause_seconds))
+            return pace.serve(call, numbers, pace.Callers(callers), pause_seconds)
+
+        if before := self._calls.get(f"before {case}"):
+            self._repeat(before, 1)
+        requests(WARM_UP_REQUESTS, min(1 / rate, WARM_UP_PAUSE_SECONDS))
+        own, servers = cpu_seconds(self._own), cpu_seconds(self.servers)
+        took = requests(max(1, round(rate * seconds)), 1 / rate)
+        return {
+            "cpu_us": (cpu_seconds(self._own) - own) / len(took) * 1e6,
+            "p50_ms": median(took) * 1000,
+            "nodes_cpu_us": (cpu_seconds(self.servers) - servers) / len(took) * 1e6,
+            "mib": peak_mib(self._own),
+            "threads": psutil.Process().num_threads(),
+        }
 
     def memory(self) -> float:
         commands = resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss / 1024

@@ -72,6 +72,9 @@ class Store:
     address: str = ""
     """Without it, each group gets a new directory."""
     servers: Sequence[int] = ()
+    prefix: str = ""
+    """Of the names that its worker uses."""
+    gevent: bool = False
 
 
 async def start_store(
@@ -103,7 +106,9 @@ class Worker:
         directory = stores.new_directory(stack)
         settings = {"store": store.kind, "target": store.address or str(directory / "data")}
         settings |= {"group": group, "directory": str(directory), "servers": store.servers}
-        command = (store.python, "-m", worker.__name__, json.dumps(settings))
+        settings |= {"prefix": store.prefix}
+        start = ("-m", "gevent.monkey", "--module") if store.gevent else ("-m",)
+        command = (store.python, *start, worker.__name__, json.dumps(settings))
         process = await asyncio.create_subprocess_exec(
             *command, stdin=PIPE, stdout=PIPE, cwd=Path(__file__).parents[3]
         )
@@ -190,6 +195,16 @@ def summaries(mode: Mode, ratios: Mapping[str, float]) -> Iterator[Row]:
             yield {"store": mode, "case": worst, "unit": "its worst", "to_other": part[worst]}
 
 
+def pythons_of(other: Path | None) -> dict[str, str]:
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # Each start would compile a checkout again.
+    # A resolved path would leave the virtual environment.
+    pythons = {"this": sys.executable} | ({"other": str(other.absolute())} if other else {})
+    builds = {check_output((one, "-VV")) for one in pythons.values()}
+    if len(builds) > 1:
+        sys.exit("--other needs the same build of Python, because builds differ in their speed")
+    return pythons
+
+
 async def scenario(
     *,
     other: Other = None,
@@ -200,12 +215,7 @@ async def scenario(
     rounds: options.Rounds = 3,
     scale: Scale = 1.0,
 ) -> AsyncIterator[Row]:
-    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # Each start would compile a checkout again.
-    # A resolved path would leave the virtual environment.
-    pythons = {"this": sys.executable} | ({"other": str(other.absolute())} if other else {})
-    builds = {await asyncio.to_thread(check_output, (one, "-VV")) for one in pythons.values()}
-    if len(builds) > 1:
-        sys.exit("--other needs the same build of Python, because builds differ in their speed")
+    pythons = pythons_of(other)
     means: list[Row] = []
     for one in mode or Mode:
         names = stores.available([*pythons, *(PEERS[one] if peers else ())], PEERS[one], etcd=etcd)
