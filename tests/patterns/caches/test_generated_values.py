@@ -1,6 +1,7 @@
 """Generates nested annotations with values. Each value comes back from a put with `type`, from a
 collection and from a cached function."""
 
+from collections import Counter
 from collections.abc import Iterator
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
@@ -11,7 +12,7 @@ from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from pydantic import BaseModel
 
@@ -145,6 +146,8 @@ def test_which_results_are_stored_is_frozen(store: SyncKV, case: Case, hit: obje
 
 @settings(max_examples=50)
 @given(st.sampled_from(EQUAL), st.lists(st.tuples(KEYS, st.integers(0, 9)), max_size=2))
+@example((Case(Counter[str], {"a": 1}), Counter(a=1)), [(Case(str, "key"), 8)])  # in a dataclass
+@example((Case(Counter[str], {}), Counter()), [(Case(UUID, UUID(int=1)), 6)])  # beside a UUID
 def test_an_equal_subclass_comes_back_as_the_annotated_class(
     store: SyncKV, leaf: tuple[Case, Any], nesting: list[tuple[Case, int]]
 ) -> None:

@@ -19,8 +19,9 @@ import inspect
 import json
 import logging
 from collections.abc import Awaitable, Callable, Coroutine
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields, is_dataclass
 from datetime import date, datetime
+from decimal import Decimal
 from functools import lru_cache, partial
 from types import SimpleNamespace
 from typing import Any, Final, get_args, get_origin, get_type_hints
@@ -164,8 +165,8 @@ def _encode_annotated(key: str, value: object, codec: _ResultCodec) -> Encoded |
         raise
     except InvalidArgument as error:
         try:  # With the classes that the value has, it may still be read as the annotated ones.
-            plain = _with_text_keys(value)
-            data = json.dumps(plain, default=_dump, allow_nan=False, ensure_ascii=False).encode()
+            plain, dump = _with_text_keys(value), partial(_dump, codec)
+            data = json.dumps(plain, default=dump, allow_nan=False, ensure_ascii=False).encode()
         except JSON.errors:
             if codec.is_annotation_usable:
                 raise error from None
@@ -249,21 +250,31 @@ def _is_rejection(error: Exception, codec: Codec[Any], data: bytes) -> bool:
         return False
 
 
+_READ_FROM_TEXT: Final = (UUID, date, Decimal)
+
+
 def _with_text_keys(part: Any) -> Any:
     """Only the annotation can encode such keys of a dict, and it has refused the value."""
     if isinstance(part, dict):
         return {
-            str(key) if isinstance(key, UUID | date) else key: _with_text_keys(item)
+            str(key) if isinstance(key, _READ_FROM_TEXT) else key: _with_text_keys(item)
             for key, item in part.items()
         }
     return list(map(_with_text_keys, part)) if isinstance(part, list | tuple) else part
 
 
-def _dump(part: Any) -> Any:
+def _dump(codec: _ResultCodec, part: Any) -> Any:
     """Unlike a codec, this accepts a model that only the annotation can read, as `Page(...)`."""
     if hasattr(part, "model_fields_set"):
         return part.model_dump(mode="json", by_alias=True, round_trip=True, warnings=False)
-    return JSON.decode(JSON.encode(part))
+    if isinstance(part, _READ_FROM_TEXT) and not is_plain(codec):
+        return str(part)
+    try:
+        return JSON.decode(JSON.encode(part))
+    except JSON.errors:
+        if not is_dataclass(part):
+            raise
+        return _with_text_keys({one.name: getattr(part, one.name) for one in fields(part)})
 
 
 def _change(value: object, data: bytes, codec: _ResultCodec) -> str:
