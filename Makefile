@@ -75,6 +75,7 @@ check: setup $(WITH_BIOME)  ## Check format, lint rules, types, architecture, ge
 	$(BIN)/python tools/generate/chart.py --check
 	$(BIN)/python tools/generate/cli_reference.py --check
 	$(BIN)/python tools/generate/metrics_reference.py --check
+	$(BIN)/python tools/generate/limits_table.py --check
 	$(BIN)/python tools/generate/api_reference.py --check
 	$(BIN)/python -m tools.releases.surface --check
 	$(BIN)/python -m pytest --quiet tests/releases/test_surface.py::test_the_list_has_each_line_of_the_previous_release
@@ -157,6 +158,7 @@ generate: $(call with,docs)  ## Generate the code of the protocol, the blocking 
 	$(BIN)/python tools/generate/chart.py
 	$(BIN)/python tools/generate/cli_reference.py
 	$(BIN)/python tools/generate/metrics_reference.py
+	$(BIN)/python tools/generate/limits_table.py
 	$(BIN)/python tools/generate/api_reference.py
 
 docs: generate  ## Also build the manual in .site

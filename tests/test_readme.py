@@ -1,4 +1,4 @@
-"""Tests the documentation: the output of its programs, its links, its commands and its limits."""
+"""Tests the documentation: the output of its programs, its links and its commands."""
 
 import fnmatch
 import gc
@@ -14,7 +14,7 @@ import pytest
 import typer.main
 from typer.core import TyperGroup
 
-from kvorum import limits, open_sync
+from kvorum import open_sync
 from kvorum._programs.cli.app import app
 from kvorum.patterns import sync
 from tests.support.client import targets as stores
@@ -331,18 +331,3 @@ def test_the_commands_of_a_page_exist_with_their_options(page: str) -> None:
             known = known.commands[name]
         offered = {flag for option in known.params for flag in option.opts + option.secondary_opts}
         assert options <= offered | {"--help"}, command
-
-
-MILLISECONDS = {"s": 1000, "days": 24 * 3600 * 1000, "years": 366 * 24 * 3600 * 1000}
-UNITS = {"": 1, "bytes": 1, "KiB": limits.KIB, "MiB": limits.MIB}
-
-
-def test_the_limits_are_those_of_the_code() -> None:
-    """Each row of the table contains the name of the constant."""
-    page = "docs/limits.md"
-    rows = re.findall(r"\| ([\d,]+) ?(\w*) \| `([A-Z_]+)` \|$", (ROOT / page).read_text(), re.M)
-    assert len(rows) == len(re.findall(r"`[A-Z_]+` \|$", (ROOT / page).read_text(), re.M)) > 0
-    for number, unit, name in rows:
-        value = getattr(limits, name) * (1000 if name.endswith("_SECONDS") else 1)
-        scale = MILLISECONDS if name.endswith(("_MS", "_SECONDS")) else UNITS
-        assert int(number.replace(",", "")) * scale[unit] == value, name

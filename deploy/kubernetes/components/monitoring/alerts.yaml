@@ -1,4 +1,4 @@
-# The table of alerts in docs/reference/metrics.md is generated from these rules: run `make docs` after a change.
+# The table of alerts in docs/reference/metrics.md is generated from these rules: run `make generate` after a change.
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
