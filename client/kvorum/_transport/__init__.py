@@ -25,6 +25,7 @@ The reply returns to cluster/backend.py. If it is an error, two more files take 
 
 A get skips the queue and the numbers. A blocking caller usually takes a shortcut after
 cluster/backend.py: it writes its first attempt to gRPC itself (cluster/blocking_sessions.py).
+If a busy leader has named a follower, the stream is that of cluster/follower_calls.py.
 
 These files are not on that path:
 
