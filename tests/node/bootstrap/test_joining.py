@@ -13,6 +13,7 @@ from kvorum_node.bootstrap import joining
 from kvorum_node.bootstrap.joining import CannotJoin, first_identity
 from kvorum_node.config import NodeConfig
 from kvorum_node.peers.client import PeerClient
+from kvorum_node.peers.versions import OLDEST_PEER
 from kvorum_node.storage.data_directory import Identity
 from kvorumpb.v1 import cluster_pb2
 
@@ -35,7 +36,7 @@ def status(
 ) -> cluster_pb2.GetStatusResponse:
     role = cluster_pb2.LEADER if leads else cluster_pb2.FOLLOWER
     return cluster_pb2.GetStatusResponse(
-        name=name, cluster_id=cluster_id, role=role, term=1, members=members
+        name=name, cluster_id=cluster_id, role=role, term=1, members=members, version=OLDEST_PEER
     )
 
 
