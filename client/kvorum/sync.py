@@ -144,17 +144,32 @@ class SyncKV(BlockingKV):
         that has failed is then raised, with the other errors as its notes. A function can also
         catch its own error. `KeyboardInterrupt` cancels all calls, and writes may still be applied.
 
-        The functions run in the calling thread, each with a copy of its context variables. The next
-        function begins while the previous one waits for its call, so a function must not hold a
-        `threading.Lock` or a database transaction during the call. The event loop reads the
-        arguments of a call and runs the codecs, so a lazy database query must be evaluated before.
+        The functions run in the calling thread. The next function begins while the previous one
+        waits for its call, and so within the open `with` blocks of the earlier ones. Therefore:
 
-        A function argument, such as that of `Cache.get_or_compute`, also runs in the calling
-        thread. No later function is running at that time. These calls work as usual, but have their
-        own round trips: misses of a cache, other calls that need a function argument or read an
-        iterator, all calls of a function after its first one, the loading of Django's session,
-        acquiring a lock, and calls of a store that was opened separately. The functions share
-        `threading.local` values, and an `RLock` excludes none.
+        - A function must not hold a `threading.Lock` or a database transaction during its call. An
+          `RLock` does not keep the functions apart.
+        - The functions share the values of a `threading.local`. If one of them selects a tenant in
+          this way, all of them must select theirs. Prefer a `ContextVar`, of which each function
+          has its own copy.
+        - Load lazy objects that call the store before this call, or two functions can load them at
+          once. In Django, read `request.user.pk`, which also loads the session.
+
+        The event loop of the store reads the arguments of a call and runs the codecs, and Django
+        refuses database queries there. Pass `list(queryset)` instead of a lazy `QuerySet`. Django's
+        own `cache` accepts both.
+
+        A function argument, such as that of `Cache.get_or_compute`, runs in the calling thread, so
+        it can use Django's database connection. No later function is running at that time.
+
+        These calls work as usual, but have their own round trips:
+
+        - all calls of a function after its first one, or after it has loaded Django's session;
+        - the misses of a cache, also of a near cache, and other calls with a function argument;
+        - calls that read an iterator, so pass a list to `get_many` and `batch_get`;
+        - acquiring a lock;
+        - the calls of a store that was opened separately. With the settings of docs/django.md,
+          Django's `cache` uses the same store as `get_store`.
         """
         for function in functions:
             given: object = function

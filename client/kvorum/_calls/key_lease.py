@@ -28,7 +28,16 @@ class KeyLease:
 
     The block grants the lease, renews it three times per TTL, and revokes it at its end, also if
     its task is cancelled. If the store cannot be reached then, the revocation is repeated in the
-    background, until the lease has expired or the store is closed.
+    background, until the lease has expired or the store is closed. A forked child neither renews
+    nor revokes the leases of its parent.
+
+    The lease is lost if no renewal has succeeded for a TTL, or if another caller has revoked it. A
+    blocking `with` block cannot be cancelled then, so it raises `LeaseLost` only at its end. With
+    `cancel=False`, a block continues without an error, and `is_held` becomes false.
+
+    A process notices the loss late if it was paused, or if the lease was revoked between two
+    renewals. To write only while the lease exists, check one of its keys in the same transaction:
+    `kv.atomic().check(key, lease=lease)`.
     """
 
     def __init__(

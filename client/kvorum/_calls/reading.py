@@ -305,6 +305,9 @@ class Reader:
         `end` (excluded). With `index`, it selects and orders the entries by their values in this
         index: those with exactly this `value`, or those with the prefix and in the range.
 
+        Without a prefix or a range, it selects all keys. There are no wildcards: if a prefix ends
+        in `*` and selects nothing, the client logs a warning, once in each process.
+
         Without `limit` and `cursor`, the result has all entries. Otherwise it is one page, which
         has `limit` entries unless it is the last one. The result shows one revision, even if it
         needs several round trips. Each page reads the newest data. A key that exists all the time
