@@ -1,7 +1,8 @@
 """`kvorum get KEY` for scripts, without the libraries that parse options and format output.
 
-Importing typer and rich takes longer than the rest of this command. Any other form of it, and any
-output to a terminal, is left to data/reading.py.
+With typer and rich, the command needs nearly twice the CPU time. Any other form of it, and any
+output to a terminal, is left to data/reading.py. Both take their options from
+cli_base/option_names.py.
 """
 
 import os
@@ -11,7 +12,13 @@ from collections.abc import Sequence
 
 from kvorum._base.platform import system
 from kvorum._base.platform.pipes import writing_output
-from kvorum._programs.cli_base.store import NAMESPACE_VARIABLE, TARGET_VARIABLE, with_store
+from kvorum._programs.cli_base.option_names import (
+    NAMESPACE_OPTION,
+    NAMESPACE_VARIABLE,
+    TARGET_OPTIONS,
+    TARGET_VARIABLE,
+)
+from kvorum._programs.cli_base.store import with_store
 from kvorum.errors import KvorumError
 from kvorum.limits import DEFAULT_TIMEOUT_SECONDS
 
@@ -20,8 +27,8 @@ def run(arguments: Sequence[str]) -> int | None:
     """Run `kvorum get` with these arguments, and return its exit status. None: it was not run."""
     parser = ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
     parser.add_argument("key", nargs="?")
-    parser.add_argument("--target", "-t", default=os.environ.get(TARGET_VARIABLE) or None)
-    parser.add_argument("--namespace", default=os.environ.get(NAMESPACE_VARIABLE) or None)
+    parser.add_argument(*TARGET_OPTIONS, default=os.environ.get(TARGET_VARIABLE) or None)
+    parser.add_argument(NAMESPACE_OPTION, default=os.environ.get(NAMESPACE_VARIABLE) or None)
     try:
         given, others = parser.parse_known_args(arguments)
     except ArgumentError:

@@ -3,6 +3,7 @@
     root.py              the root command, and the message for an error
     negative_numbers.py  lets a negative number be an argument
     options.py           options and exit statuses that several groups share
+    option_names.py      the names and variables of --target and --namespace
     durations.py         options for durations
     paths.py             options for directories, and files to read
     console.py           stdout and stderr, and tables for terminals and pipes

@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Final
 
 import typer
 
-from kvorum._programs.cli_base.store import NAMESPACE_VARIABLE, TARGET_VARIABLE, with_store
+from kvorum._programs.cli_base.option_names import NAMESPACE_VARIABLE, TARGET_VARIABLE
+from kvorum._programs.cli_base.store import with_store
 from kvorum.errors import KvorumError
 
 if TYPE_CHECKING:

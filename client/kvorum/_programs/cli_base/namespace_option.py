@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from kvorum._programs.cli_base.completion import from_store
-from kvorum._programs.cli_base.store import NAMESPACE_VARIABLE
+from kvorum._programs.cli_base.option_names import NAMESPACE_OPTION, NAMESPACE_VARIABLE
 
 if TYPE_CHECKING:
     from kvorum import KV
@@ -20,7 +20,7 @@ async def complete_namespace(kv: KV, _context: typer.Context, _beginning: str) -
 NamespaceOption = Annotated[
     str | None,
     typer.Option(
-        "--namespace",
+        NAMESPACE_OPTION,
         envvar=NAMESPACE_VARIABLE,
         metavar="NAME",
         autocompletion=complete_namespace,

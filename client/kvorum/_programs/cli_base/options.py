@@ -5,6 +5,7 @@ from typing import Annotated, Final
 import typer
 
 from kvorum._programs.cli_base.durations import METAVAR, seconds
+from kvorum._programs.cli_base.option_names import TARGET_OPTIONS, TARGET_VARIABLE
 
 FAILED: Final = 1
 INTERRUPTED: Final = 130
@@ -15,9 +16,8 @@ STDIN: Final = "-"
 TargetOption = Annotated[
     str | None,
     typer.Option(
-        "--target",
-        "-t",
-        envvar="KVORUM_TARGET",
+        *TARGET_OPTIONS,
+        envvar=TARGET_VARIABLE,
         metavar="TARGET",
         help="host:port,... or a data directory. Default: the local cluster in ./.kvorum.",
     ),
@@ -25,9 +25,8 @@ TargetOption = Annotated[
 ClusterOption = Annotated[
     str | None,
     typer.Option(
-        "--target",
-        "-t",
-        envvar="KVORUM_TARGET",
+        *TARGET_OPTIONS,
+        envvar=TARGET_VARIABLE,
         metavar="TARGET",
         help="host:port,... of any nodes. Default: the local cluster in ./.kvorum.",
     ),

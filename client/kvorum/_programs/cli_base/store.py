@@ -10,6 +10,7 @@ import kvorum
 from kvorum import limits
 from kvorum._base.protocol import namespaces
 from kvorum._calls.target import Cluster, Directory, parse_target
+from kvorum._programs.cli_base.option_names import NAMESPACE_VARIABLE, TARGET_VARIABLE
 from kvorum._programs.local_cluster.cluster_file import (
     ClusterFile,
     NoClusterHere,
@@ -24,9 +25,6 @@ if TYPE_CHECKING:
     from kvorum.opening import Opening
 
 
-TARGET_VARIABLE: Final = "KVORUM_TARGET"
-"""The environment variable for the target of all commands."""
-NAMESPACE_VARIABLE: Final = "KVORUM_NAMESPACE"
 _HELPER_VARIABLE: Final = "KVORUM_HELPER"
 
 

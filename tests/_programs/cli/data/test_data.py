@@ -568,6 +568,32 @@ def test_status_says_which_nodes_do_not_answer() -> None:
     assert "127.0.0.1:1 does not answer" in ran.err
 
 
+@pytest.mark.parametrize(
+    ("arguments", "variables"),
+    [
+        ("k -t STORE", {}),
+        ("-tSTORE k --namespace shop", {}),
+        ("k --target=./missing --target=STORE --namespace=shop", {}),
+        ("k", {"KVORUM_TARGET": "STORE", "KVORUM_NAMESPACE": "shop"}),
+        ("k -t STORE", {"KVORUM_TARGET": "./missing", "KVORUM_NAMESPACE": ""}),
+        ("absent -t STORE", {}),
+    ],
+)
+def test_the_quick_get_agrees_with_the_complete_command(
+    store: Store, capfd: pytest.CaptureFixture[str], arguments: str, variables: dict[str, str]
+) -> None:
+    with library.open_sync(store.target) as kv:
+        kv.put("k", 1)
+        kv.namespaces.create("shop")
+        kv.namespace("shop").put("k", 2)
+    words = [word.replace("STORE", store.target) for word in arguments.split()]
+    variables = {name: value.replace("STORE", store.target) for name, value in variables.items()}
+    complete = kvorum("get", *words, env=variables)
+    with patch.dict(os.environ, variables):
+        status = quick_get.run(words)
+    assert (status, *capfd.readouterr()) == (complete.status, complete.out, complete.err)
+
+
 def on_a_terminal(*arguments: str) -> str:
     """Return what a command prints to a terminal, including escape sequences."""
     ours, theirs = pty.openpty()
