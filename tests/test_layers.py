@@ -324,7 +324,8 @@ def test_integrations_use_the_public_api_where_it_exists() -> None:
 def test_the_console_uses_only_the_public_api() -> None:
     """It is a client like any other program, so it cannot bypass a permission."""
     packages = ("console", "advice", "admin", "monitoring", "json_lines")
-    allowed = tuple(f"kvorum._programs.{name}" for name in packages)
+    without_calls = "kvorum._base.task_groups"  # It uses only asyncio.
+    allowed = (*(f"kvorum._programs.{name}" for name in packages), without_calls)
     private = {
         f"{path.relative_to(ROOT)} imports {name}"
         for path in sources(CLIENT / "_programs/console")

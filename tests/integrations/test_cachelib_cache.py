@@ -3,6 +3,7 @@
 The tests of cachelib and Flask-Caching run in `tests/integrations/upstream`.
 """
 
+import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from typing import Any
@@ -12,6 +13,7 @@ from cachelib import serializers
 from flask import Flask
 from flask_caching import Cache
 
+from kvorum import KV, PermissionDenied
 from kvorum.integrations import STORE_IS_AWAY
 from kvorum.integrations.cachelib import KvorumCache
 from kvorum.integrations.shared_store import shared_store
@@ -101,6 +103,24 @@ def test_an_outage_is_an_error_or_ignored() -> None:
     )
     with pytest.raises(RuntimeError, match="'a'"):
         strict.delete_many("a")
+
+
+def test_a_failed_set_many_leaves_no_write_running(
+    cache: KvorumCache, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Such a write could restore a value that the program deletes after the error."""
+    put = KV.put
+
+    async def fail_or_delay(kv: KV, key: bytes, *arguments: Any, **options: Any) -> Any:
+        if key.endswith(b"refused"):
+            raise PermissionDenied("no")
+        await asyncio.sleep(0.05)
+        return await put(kv, key, *arguments, **options)
+
+    monkeypatch.setattr(KV, "put", fail_or_delay)
+    with pytest.raises(PermissionDenied):
+        cache.set_many({"refused": 1, "slow": 2})
+    assert cache.delete("slow")
 
 
 def flask_cache(way: str = "app", target: str = "memory:", **settings: Any) -> Cache:

@@ -11,6 +11,7 @@ from importlib import import_module
 from io import StringIO
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest.mock import AsyncMock
 
 import pytest
 from django.core.cache import cache
@@ -19,6 +20,7 @@ from django.test import override_settings
 from django.utils import timezone
 
 import kvorum
+from kvorum import KV
 from kvorum._programs.admin.access import AccessAdmin
 from kvorum._programs.local_cluster.processes import free_ports
 from kvorum.integrations import STORE_IS_AWAY
@@ -433,6 +435,18 @@ def test_the_newest_running_deployment_decides_about_the_schedules() -> None:
     assert after_updates(new_worker, old_worker) == new
     get_store().run(partial(new_worker.run, stop=threading.Event(), once=True))
     assert after_updates(old_worker) == old
+
+
+async def test_a_failed_scheduler_stops_announcing_its_deployment(
+    kv: KV, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its record would otherwise keep the workers of older deployments from deciding."""
+    monkeypatch.setattr(Scheduler, "_enqueue_runs", AsyncMock(side_effect=OSError("no threads")))
+    scheduler, before = Scheduler(KvorumBackend("default", {}), 600), asyncio.all_tasks()
+    with pytest.raises(OSError, match="no threads"):
+        await scheduler.run(kv, stop=threading.Event(), once=False)
+    assert asyncio.all_tasks() <= before
+    assert not await kv.list("tasks::worker:")
 
 
 def test_a_temporary_store_has_its_own_tasks_and_cache(tmp_path: Path) -> None:

@@ -12,5 +12,6 @@ no package except platform/:
     atomic_file.py     writes files that are either complete or absent
     switches.py        environment variables that turn a part of the client on or off
     lazy_names.py      imports the names of a package when they are first used
+    task_groups.py     runs work concurrently, and leaves none running after an error
     version.py         the version of kvorum
 """

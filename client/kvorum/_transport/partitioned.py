@@ -12,6 +12,7 @@ from kvorum._base.protocol.declined import DECLINED, Declined
 from kvorum._base.protocol.merged_list import MergedList
 from kvorum._base.protocol.namespaces import partition_of
 from kvorum._base.protocol.partitions import partition_of_call, partition_of_watch
+from kvorum._base.task_groups import gather_or_cancel
 from kvorum._transport.backend import Backend, Feed, Wait
 from kvorum.errors import DeadlineExceeded
 from kvorumpb.v1.command_pb2 import Record
@@ -62,11 +63,5 @@ class PartitionedBackend(Backend):
                     f"the partitions were not listed within {timeout_seconds:g} s",
                     maybe_applied=False,
                 )
-            try:
-                async with asyncio.TaskGroup() as reads:
-                    for number, part in requests.items():
-                        reads.create_task(read(number, part, seconds))
-            except ExceptionGroup as failures:
-                first = failures.exceptions[0]
-                raise first from first.__cause__
+            await gather_or_cancel(read(number, part, seconds) for number, part in requests.items())
         return merged.response()

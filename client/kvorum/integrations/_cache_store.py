@@ -15,7 +15,6 @@ Rules of this module:
 - `clear` deletes only the keys with the prefix, because the store may contain other data.
 """
 
-import asyncio
 import os
 import pickle
 import re
@@ -50,7 +49,7 @@ from kvorum.toolkit import (
     partition_of,
     unwrap,
 )
-from kvorum.toolkit._inner import stay_alone
+from kvorum.toolkit._inner import gather_to_end, stay_alone
 from kvorum.toolkit._transactions import open_bodies
 from kvorum.transaction import SyncTransaction, outside_transaction
 
@@ -447,11 +446,8 @@ class CacheStore:
                     keys_only=True,
                     timeout=self._timeout,
                 )
-                deleted = await asyncio.gather(
-                    *(
-                        kv.delete(entry.key, timeout=self._timeout)
-                        for entry in filter(matches, page)
-                    )
+                deleted = await gather_to_end(
+                    kv.delete(entry.key, timeout=self._timeout) for entry in filter(matches, page)
                 )
                 count += sum(deleted)
                 if page.complete:
@@ -517,7 +513,7 @@ class CacheStore:
             if len(some) == 1:
                 return {some[0]: await call(kv, self._key(some[0]))}
             await enter_event_loop()
-            results = await asyncio.gather(*(call(kv, self._key(key)) for key in some))
+            results = await gather_to_end(call(kv, self._key(key)) for key in some)
             return dict(zip(some, results, strict=True))
 
         results: dict[str, T] = {}

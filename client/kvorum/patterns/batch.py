@@ -50,6 +50,7 @@ from kvorum.toolkit import (
     partition_of,
     prepared,
 )
+from kvorum.toolkit._inner import gather_to_end
 from kvorum.toolkit._transactions import refuse_in_transaction
 
 CHUNK_ITEMS: Final = 512
@@ -566,11 +567,7 @@ async def _in_each_partition[T, R](
     parts: defaultdict[int, list[T]] = defaultdict(list)
     for item in items:
         parts[partition_of(key_of(item), partitions)].append(item)
-    results = await asyncio.gather(*map(work, parts.values()), return_exceptions=True)
-    for result in results:
-        if isinstance(result, BaseException):
-            raise result
-    return cast("list[R]", results)
+    return await gather_to_end(map(work, parts.values()))
 
 
 def _interrupted(result: BatchResult, cause: KvorumError) -> BatchInterrupted:

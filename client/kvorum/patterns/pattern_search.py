@@ -5,7 +5,6 @@ with the store of one partition. In the second case its keys are foreign (docs/n
 this store finds them, and other partitions can have a pattern with the same name.
 """
 
-import asyncio
 from dataclasses import dataclass
 
 from kvorum.errors import DecodeError
@@ -14,6 +13,7 @@ from kvorum.patterns.queue.listing import queue_names
 from kvorum.patterns.queue.queue import Queue
 from kvorum.patterns.queue.reports import QueueStatistics
 from kvorum.toolkit import enter_event_loop, has_hash_tag, partition_count, partition_of
+from kvorum.toolkit._inner import gather_or_cancel
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +42,7 @@ async def places_with(kv: KV, name: str, prefix: str) -> list[Place]:
     """Return the pattern `name` in each partition that has a key with the prefix."""
     await enter_event_loop()
     stores = await kv.partitions()
-    pages = await asyncio.gather(*(one.list(prefix, limit=1, keys_only=True) for one in stores))
+    pages = await gather_or_cancel(one.list(prefix, limit=1, keys_only=True) for one in stores)
     return [
         Place(stores[number], name, partition_name(kv, number))
         for number, page in enumerate(pages)
@@ -54,7 +54,7 @@ async def find_queues(kv: KV, prefix: str = "") -> list[Place]:
     """Like `queue_names`, for all partitions. Equal names are in the order of their partitions."""
     await enter_event_loop()
     stores = await kv.partitions()
-    found = await asyncio.gather(*(queue_names(one, prefix) for one in stores))
+    found = await gather_or_cancel(queue_names(one, prefix) for one in stores)
 
     def place(name: str, number: int) -> Place:
         if len(stores) == 1 or (has_hash_tag(name) and partition_of(name, len(stores)) == number):

@@ -2,6 +2,7 @@
 
 from kvorum._base.platform.clocks import monotonic
 from kvorum._base.platform.pipes import writing_output
+from kvorum._base.task_groups import gather_or_cancel, gather_to_end
 from kvorum._base.threads.together import stay_alone
 from kvorum._calls.operations import CheckedEntries
 from kvorum._calls.pages import ENTRY_BYTES, paging, too_large
@@ -21,6 +22,8 @@ __all__ = [
     "Memory",
     "differences",
     "field_names",
+    "gather_or_cancel",
+    "gather_to_end",
     "is_exclusive",
     "location_of",
     "monotonic",

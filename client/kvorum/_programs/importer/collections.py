@@ -9,13 +9,13 @@ Rules of this module:
   catalog says so, or it has no catalog and one of its records has such an entry.
 """
 
-import asyncio
 import json
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 
+from kvorum._base.task_groups import gather_to_end
 from kvorum._programs.json_lines.records import Record
 from kvorum.errors import Compacted, Conflict, IndexRequired, InvalidArgument, PermissionDenied
 from kvorum.patterns.collection import Catalogs
@@ -104,9 +104,7 @@ class Collections:
             return record if is_same else replace(record, index_entries=demand.index_entries)
 
         firsts = {_name_in(record): record for record in records}.values()
-        for outcome in await asyncio.gather(*map(indexed, firsts), return_exceptions=True):
-            if isinstance(outcome, BaseException):  # This has read the catalogs in one round trip.
-                raise outcome
+        await gather_to_end(map(indexed, firsts))  # This reads the catalogs in one round trip.
         prepared = [await indexed(record) for record in records]
         for key, revision in revisions.items():
             atomic.check(key, revision=revision)

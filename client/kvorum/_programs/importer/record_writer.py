@@ -3,7 +3,6 @@
 `batch_put` cannot do this, because the transaction checks catalogs and keys.
 """
 
-import asyncio
 import time
 from collections import defaultdict
 from collections.abc import Sequence
@@ -12,6 +11,7 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, Final
 
 from kvorum import toolkit
+from kvorum._base.task_groups import gather_to_end
 from kvorum._programs.importer.collections import CATALOGS, Collections
 from kvorum._programs.importer.existing import ADVICE, Existing, difference, read_stored
 from kvorum._programs.json_lines.records import MIN_TTL_SECONDS, Record
@@ -70,10 +70,7 @@ class RecordWriter:
         parts: defaultdict[int, list[Put]] = defaultdict(list)
         for put in puts:
             parts[number_of(put.record, len(self.stores))].append(put)
-        writes = (self._write(number, part) for number, part in parts.items())
-        for outcome in await asyncio.gather(*writes, return_exceptions=True):
-            if outcome is not None:
-                raise outcome
+        await gather_to_end(self._write(number, part) for number, part in parts.items())
 
     async def _write(self, number: int, puts: list[Put]) -> None:
         """If the store refuses a record, halve the transaction until the record is alone."""

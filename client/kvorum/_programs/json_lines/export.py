@@ -5,7 +5,6 @@ records of one transaction are all in the export, or none of them. They are adde
 this machine, because an import does not know whether the log time of the store was right.
 """
 
-import asyncio
 import time
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, replace
@@ -13,6 +12,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING
 
 from kvorum import codecs, limits, toolkit
+from kvorum._base.task_groups import gather_or_cancel
 from kvorum._calls.ranges import prefix_end
 from kvorum._programs.json_lines.records import MIN_TTL_SECONDS, Partition, Record, of_entry
 from kvorum.entry import Entry, Page, UpTo
@@ -108,7 +108,7 @@ class Export:
         """
         ids = {entry.lease for entry in entries if entry.lease is not None}
         asked = time.time()
-        leases = await asyncio.gather(*map(kv.leases.get, ids))
+        leases = await gather_or_cancel(map(kv.leases.get, ids))
         left = {lease.id: lease.remaining for lease in leases if lease is not None}
         found = []
         for entry in entries:

@@ -3,11 +3,11 @@
 Rule of this module: it does not change anything.
 """
 
-import asyncio
 from collections.abc import Sequence
 
 from kvorum._base.protocol.namespaces import DEFAULT, group_reference
 from kvorum._base.security.connection import Security
+from kvorum._base.task_groups import gather_or_cancel
 from kvorum._programs.admin.cluster import ClusterAdmin, Survey
 from kvorum._programs.local_cluster.cluster import LocalCluster
 from kvorum._programs.local_cluster.local_node import ANSWER_SECONDS, NodeReport
@@ -68,7 +68,7 @@ class CatchUp:
             voters = [one.name for one in led.members if one.kind != cluster_pb2.Member.LEARNER]
             if lost := [name for name in voters if not nodes.get(name)]:
                 return f"{group.name} has not rebuilt its replica of {lost[0]}"
-            statuses = await asyncio.gather(*map(ask, voters))
+            statuses = await gather_or_cancel(map(ask, voters))
         except KvorumError as error:
             return f"{group.name}: {error}"
         if led.role != cluster_pb2.LEADER:

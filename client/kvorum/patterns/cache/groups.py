@@ -1,6 +1,5 @@
 """Divides many entries or tags among transactions, and runs these concurrently."""
 
-import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from itertools import batched
@@ -8,6 +7,7 @@ from typing import Final
 
 from kvorum.patterns.cache.metadata import Name
 from kvorum.toolkit import enter_event_loop
+from kvorum.toolkit._inner import gather_to_end
 
 _TRANSACTIONS_AT_ONCE: Final = 8
 
@@ -44,9 +44,5 @@ async def concurrently[T, R](
     await enter_event_loop()
     results = []
     for start in range(0, len(items), at_once):
-        running = map(work, items[start : start + at_once])
-        for result in await asyncio.gather(*running, return_exceptions=True):
-            if isinstance(result, BaseException):
-                raise result
-            results.append(result)
+        results += await gather_to_end(map(work, items[start : start + at_once]))
     return results

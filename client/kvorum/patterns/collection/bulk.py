@@ -5,16 +5,16 @@ the store refuses the transaction of a group, its records get their own writes. 
 concurrently, and all of them have ended before an error is raised.
 """
 
-import asyncio
 import math
 from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable, Iterable
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from kvorum import limits
 from kvorum.entry import Page
 from kvorum.errors import Conflict
 from kvorum.patterns.collection.rules import Value
 from kvorum.toolkit import NO_ANSWER, Deadline, enter_event_loop
+from kvorum.toolkit._inner import gather_to_end
 
 GROUP_RECORDS: Final = 128
 _GROUP_BYTES: Final = limits.MIB
@@ -85,8 +85,4 @@ async def delete_each(
 
 async def run_all[T](calls: Iterable[Awaitable[T]]) -> list[T]:
     await enter_event_loop()
-    results = await asyncio.gather(*calls, return_exceptions=True)
-    for result in results:
-        if isinstance(result, BaseException):
-            raise result
-    return cast("list[T]", results)
+    return await gather_to_end(calls)

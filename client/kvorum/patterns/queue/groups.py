@@ -17,7 +17,6 @@ Rules of this file:
   worker that wants to take it (taken_job.py).
 """
 
-import asyncio
 import json
 from collections.abc import Sequence
 from contextlib import suppress
@@ -36,6 +35,7 @@ from kvorum.patterns.queue.listing import read_jobs
 from kvorum.patterns.queue.records import JobRecord, distinct, write_job
 from kvorum.patterns.shared.arguments import check_type
 from kvorum.toolkit import enter_event_loop
+from kvorum.toolkit._inner import gather_or_cancel
 from kvorum.toolkit._moved_time import moved_time
 from kvorum.watching import Changes
 
@@ -155,7 +155,7 @@ class Groups:
             await self._find_waiting(members)
         if delays.entries:
             await enter_event_loop()
-            await asyncio.gather(*map(self._read_delay, members))
+            await gather_or_cancel(map(self._read_delay, members))
         return lines
 
     async def _read_jobs(self, lines: list[_Line]) -> list[_Line]:

@@ -1,6 +1,5 @@
 """`kvorum delete`: deletes a key, or any number of keys with a prefix."""
 
-import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Final
@@ -9,6 +8,7 @@ import typer
 from rich.markup import escape
 
 from kvorum import limits
+from kvorum._base.task_groups import gather_to_end
 from kvorum._calls.ranges import prefix_end
 from kvorum._programs.cli.data import entry_view
 from kvorum._programs.cli_base import console, infer_value
@@ -168,7 +168,7 @@ class _Remainder:
     async def delete_listed(self, limit: int) -> int:
         """Delete the first keys of all partitions together: those that `kvorum list` prints."""
         keys = await self._advance(min(limit, limits.MAX_PAGE_RECORDS))
-        return sum(await asyncio.gather(*map(self._kv.delete, keys)))
+        return sum(await gather_to_end(map(self._kv.delete, keys)))
 
     async def _advance(self, limit: int) -> list[str]:
         """Move the start to the first existing key, and return the first keys."""

@@ -1,6 +1,5 @@
 """`kvorum stream`: appends, reads and follows the entries of a `Stream`, and finds streams."""
 
-import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from itertools import batched
@@ -9,6 +8,7 @@ from typing import Annotated, Any, Final, cast
 import typer
 
 from kvorum import KV, limits
+from kvorum._base.task_groups import gather_or_cancel
 from kvorum._programs.cli.patterns.json_view import print_json
 from kvorum._programs.cli_base import console, infer_value
 from kvorum._programs.cli_base.durations import METAVAR, seconds
@@ -136,7 +136,7 @@ def list_(
     async def find(kv: KV) -> tuple[list[dict[str, Any]], bool]:
         names, rows = await stream_names(kv, prefix, limit=limit + 1), list[dict[str, Any]]()
         for some in batched(names[:limit], _NAMES_AT_A_TIME, strict=False):
-            infos = await asyncio.gather(*(Stream(kv, name).info() for name in some))
+            infos = await gather_or_cancel(Stream(kv, name).info() for name in some)
             rows += (_describe(name, info) for name, info in zip(some, infos, strict=True) if info)
         return rows, len(names) <= limit
 

@@ -29,6 +29,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from kvorum import KV, Change
+from kvorum._base.task_groups import gather_or_cancel, gather_to_end
 from kvorum._programs.console import text
 from kvorum._programs.console.context import (
     CURRENT_NAMESPACE_ID,
@@ -191,10 +192,7 @@ async def following(request: Request) -> Response:
 
 async def _read_all(batches: list[Batch], prefix: bytes, *, keys_only: bool) -> None:
     """Read the changes of all partitions. Return or raise only after all watches have ended."""
-    reads = (batch.read(prefix, keys_only=keys_only) for batch in batches)
-    for error in await asyncio.gather(*reads, return_exceptions=True):
-        if error is not None:
-            raise error
+    await gather_to_end(batch.read(prefix, keys_only=keys_only) for batch in batches)
 
 
 async def _newest_revisions(partitions: Sequence[KV], prefix: bytes) -> list[int]:
@@ -202,8 +200,8 @@ async def _newest_revisions(partitions: Sequence[KV], prefix: bytes) -> list[int
 
     These reads need the same permission as the watches.
     """
-    pages = await asyncio.gather(
-        *(kv.list(prefix, limit=1, keys_only=True, timeout=STORE_SECONDS) for kv in partitions)
+    pages = await gather_or_cancel(
+        kv.list(prefix, limit=1, keys_only=True, timeout=STORE_SECONDS) for kv in partitions
     )
     return [page.revision for page in pages]
 

@@ -1,6 +1,5 @@
 """The page "Locks": the callers of locks, semaphores and elections. It only reads."""
 
-import asyncio
 from typing import Final
 
 from starlette.exceptions import HTTPException
@@ -8,6 +7,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from kvorum._base.task_groups import gather_or_cancel
 from kvorum._programs.console import text
 from kvorum._programs.console.context import console_of, render
 from kvorum.entry import UpTo
@@ -31,7 +31,7 @@ async def show_all(request: Request) -> Response:
         except PermissionDenied:
             return None
 
-    pages = dict(zip(kinds, await asyncio.gather(*map(read, kinds)), strict=True))
+    pages = dict(zip(kinds, await gather_or_cancel(map(read, kinds)), strict=True))
     return render(request, "locks.html", pages=pages, prefix=prefix)
 
 

@@ -1,6 +1,5 @@
 """The page "Queues": all queues, the jobs of one queue, and one job."""
 
-import asyncio
 import difflib
 from collections.abc import Iterable
 from contextlib import suppress
@@ -12,6 +11,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from kvorum import KV, limits
+from kvorum._base.task_groups import gather_or_cancel
 from kvorum._programs.console import text
 from kvorum._programs.console.context import (
     Form,
@@ -51,7 +51,7 @@ async def show_queues(request: Request) -> Response:
     # Queues with the same name in several partitions are on one page.
     following = sorted({place.name for place in places if place.name > after})
     shown = [place for place in places if place.name in following[:PAGE_QUEUES]]
-    counts = await asyncio.gather(*map(count_jobs, shown))
+    counts = await gather_or_cancel(map(count_jobs, shown))
     return render(
         request,
         "queues.html",

@@ -8,6 +8,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from kvorum import KV, limits
+from kvorum._base.task_groups import gather_or_cancel
 from kvorum._programs.console import text
 from kvorum._programs.console.context import console_of, render
 from kvorum._programs.console.pages.addresses import foreign_partition
@@ -48,7 +49,7 @@ async def show_streams(request: Request) -> Response:
     shown = [
         (name, number) for one in names[:PAGE_STREAMS] for name, number in found if name == one
     ]
-    infos = await asyncio.gather(*(_info(partitions[number], name) for name, number in shown))
+    infos = await gather_or_cancel(_info(partitions[number], name) for name, number in shown)
     rows = [
         _Row(name, foreign_partition(request, prefix_of(name), number, len(partitions)), info)
         for (name, number), info in zip(shown, infos, strict=True)

@@ -4,12 +4,12 @@ Each partition is read by itself. The merged list of the library would fail at a
 the console is the tool with which a user finds such a key.
 """
 
-import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
 from kvorum import KV, Entry, Page, limits
+from kvorum._base.task_groups import gather_or_cancel
 from kvorum._programs.console.records import tree
 from kvorum.codecs import encode_key
 from kvorum.errors import ResultTooLarge
@@ -53,8 +53,8 @@ async def read_level(
     partitions: Sequence[KV], prefix: bytes, separators: bytes, start: bytes
 ) -> Listing:
     """Like `tree.read_level`, for all partitions."""
-    levels = await asyncio.gather(
-        *(tree.read_level(kv, prefix, separators, start=start) for kv in partitions)
+    levels = await gather_or_cancel(
+        tree.read_level(kv, prefix, separators, start=start) for kv in partitions
     )
     rows: list[Row] = []
     folders: dict[bytes, list[int]] = {}
@@ -77,8 +77,8 @@ async def search(partitions: Sequence[KV], prefix: bytes, part: bytes, start: by
     # The last key of a read is the start of the next one, so a read needs at least two keys.
     limit = max(2, min(SEARCHED_KEYS, limits.MAX_PAGE_RECORDS) // len(partitions))
     while following is not None and searched < SEARCHED_KEYS and len(rows) < tree.PAGE_CHILDREN:
-        pages = await asyncio.gather(
-            *(kv.list(start=following, end=end, limit=limit, keys_only=True) for kv in partitions)
+        pages = await gather_or_cancel(
+            kv.list(start=following, end=end, limit=limit, keys_only=True) for kv in partitions
         )
         ends = [encode_key(page.entries[-1].key) for page in pages if not page.complete]
         following = min(ends, default=None)
@@ -120,17 +120,14 @@ async def estimate_folders(partitions: Sequence[KV], rows: list[Row]) -> dict[by
         for path, one in zip(paths, found, strict=True):
             counts[path] += one
 
-    await asyncio.gather(*map(count, {number for row in folders for number in row.partitions}))
+    await gather_or_cancel(map(count, {number for row in folders for number in row.partitions}))
     return counts
 
 
 async def count_keys(partitions: Sequence[KV], prefix: bytes) -> Count:
     """Count all keys with the prefix. The nodes read each of them, which can take long."""
     seconds = limits.MAX_CALL_TIMEOUT_MS / 1000
-    pages = await asyncio.gather(
-        *(
-            kv.list(prefix, limit=1, keys_only=True, count=True, timeout=seconds)
-            for kv in partitions
-        )
+    pages = await gather_or_cancel(
+        kv.list(prefix, limit=1, keys_only=True, count=True, timeout=seconds) for kv in partitions
     )
     return Count(sum(page.count or 0 for page in pages))

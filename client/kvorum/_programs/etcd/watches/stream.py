@@ -7,6 +7,7 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Coroutine
 from typing import Any, Final
 
+from kvorum._base.task_groups import gather_to_end
 from kvorum._programs.etcd import revisions
 from kvorum._programs.etcd.caller import Caller
 from kvorum._programs.etcd.errors import Known
@@ -91,7 +92,7 @@ class _Stream:
     async def _close_watchers(self) -> None:
         await asyncio.gather(*self._tasks, return_exceptions=True)
         self.outbox.memory.release()
-        await asyncio.gather(*(watcher.close() for watcher in self._watchers.values()))
+        await gather_to_end(watcher.close() for watcher in self._watchers.values())
 
     async def _create(self, request: pb.WatchCreateRequest) -> None:
         request.key = request.key or b"\0"

@@ -46,6 +46,7 @@ from kvorum.patterns import Queue
 from kvorum.patterns.queue.layout import DAMAGE
 from kvorum.patterns.shared.stopping import unless_stopped
 from kvorum.patterns.sync import BlockingJob
+from kvorum.toolkit._inner import gather_or_cancel
 
 _logger: Final = logging.getLogger("kvorum.patterns")
 
@@ -110,10 +111,8 @@ class Scheduler:
             if once:
                 await self._enqueue_runs(kv, stop, until_empty=True)
             else:
-                await asyncio.gather(
-                    unless_stopped(self._keep_updating(kv), stop),
-                    self._enqueue_runs(kv, stop, until_empty=False),
-                )
+                updating = unless_stopped(self._keep_updating(kv), stop)
+                await gather_or_cancel([updating, self._enqueue_runs(kv, stop, until_empty=False)])
         finally:
             with suppress(KvorumError):
                 await kv.delete(self._key, timeout=_LEAVING_SECONDS)

@@ -21,6 +21,7 @@ from kvorum.patterns.queue.worker.runners import Runner
 from kvorum.patterns.shared.arguments import check_function, check_type
 from kvorum.patterns.shared.stopping import POLL_SECONDS, StopFlag
 from kvorum.toolkit import clean_up, keep_open
+from kvorum.toolkit._inner import gather_to_end
 
 _logger: Final = logging.getLogger("kvorum.patterns")
 
@@ -93,7 +94,7 @@ class Worker:
                 await _cancel(self._taking | self._running)
             finally:
                 closings = [runner.close() for runner in self._runners]
-                await asyncio.gather(*closings, *(one.close() for one in self._consumers))
+                await gather_to_end([*closings, *(one.close() for one in self._consumers)])
 
     def _must_stop(self, stop: StopFlag) -> bool:
         return self._is_stopping or stop.is_set()
@@ -126,10 +127,7 @@ class Worker:
 
     async def _begin(self, stop: StopFlag) -> None:
         """Prepare the runners first: a handler that cannot be imported must not cost attempts."""
-        starts = (runner.prepare() for runner in self._runners)
-        for result in await asyncio.gather(*starts, return_exceptions=True):
-            if result is not None:
-                raise result
+        await gather_to_end(runner.prepare() for runner in self._runners)
         for consumer in self._consumers:
             for _ in self._runners:
                 self._start(self._taking, self._take_jobs(consumer, stop))
