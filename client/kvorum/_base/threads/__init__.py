@@ -1,6 +1,7 @@
 """Runs coroutines for callers that have no event loop, or that cannot wait for them.
 
     loop_thread.py  an event loop in its own thread, which is started again after a fork
+    request.py      the task that runs the coroutine of another thread
     caller.py       for which thread or task a coroutine runs; coroutines that begin in a thread
     blocks.py       the `with` block of a thread on an asynchronous context manager
     together.py     several blocking functions of one thread, whose coroutines run at once

@@ -16,6 +16,7 @@ from kvorum._base.platform.poller import log_unless_spurious
 from kvorum._base.platform.primitives import RLock, running_loop
 from kvorum._base.platform.process_stamp import ProcessStamp
 from kvorum._base.threads.caller import run_for, start_in_caller, waits_at
+from kvorum._base.threads.request import Request
 from kvorum._base.threads.together import joinable
 from kvorum._base.threads.transaction_guard import outside_transaction
 from kvorum.errors import Closed, InvalidArgument
@@ -91,7 +92,7 @@ class LoopThread:
             return together.call(coroutine)
         box = box or mailbox()
         waits_at(box)
-        request = _Request(coroutine, box.put)
+        request = Request(coroutine, box.put)
         try:
             self._send(request)
             while callable(received := box.get()):  # Otherwise it is the request that has ended.
@@ -111,7 +112,7 @@ class LoopThread:
         waits there would block the loop, and all other threads, forever.
         """
         future: Future[T] = Future()
-        request = _Request(coroutine, from_any_thread(partial(_complete, future)))
+        request = Request(coroutine, from_any_thread(partial(_complete, future)))
         self._send(request)
         future.add_done_callback(
             lambda done: self.call_soon(request.cancel) if done.cancelled() else None
@@ -123,7 +124,7 @@ class LoopThread:
         if self.is_current:
             self.post(coroutine)
         else:
-            self._send(_Request(coroutine, lambda _: None))
+            self._send(Request(coroutine, lambda _: None))
 
     def post(self, coroutine: Coroutine[Any, Any, None]) -> None:
         """Start a coroutine that cleans up. Does nothing if the event loop is gone.
@@ -131,7 +132,7 @@ class LoopThread:
         Finalizers may call this, in any thread.
         """
         with outside_transaction():
-            if not (self.is_here and self._schedule(_Request(coroutine, lambda _: None))):
+            if not (self.is_here and self._schedule(Request(coroutine, lambda _: None))):
                 coroutine.close()
 
     def call_soon(self, function: Callable[..., object], *arguments: object) -> None:
@@ -182,7 +183,7 @@ class LoopThread:
         self._may_fork_unannounced = forks.may_fork_unannounced()
         self._stamp = ProcessStamp()
 
-    def _send(self, request: _Request[Any]) -> None:
+    def _send(self, request: Request[Any]) -> None:
         if not self.is_here and not self._stopped:
             with self._restarting.held():
                 if not self.is_here:
@@ -192,7 +193,7 @@ class LoopThread:
             request.coroutine.close()
             self.check_caller()
 
-    def _schedule(self, request: _Request[Any]) -> bool:
+    def _schedule(self, request: Request[Any]) -> bool:
         with self._lock:
             if not self._stopped:
                 self._loop.call_soon_threadsafe(request.begin, self._loop)
@@ -227,45 +228,7 @@ def _is_of_stream(task: asyncio.Task[Any]) -> bool:
     return getattr(task.get_coro(), "__qualname__", "").startswith("_AioCall.")
 
 
-class _Request[T]:
-    """A coroutine of another thread. `ended` is called in the event loop, with this object."""
-
-    __slots__ = ("_ended", "_task", "coroutine")
-
-    def __init__(
-        self, coroutine: Coroutine[Any, Any, T], ended: Callable[[_Request[T]], None]
-    ) -> None:
-        self.coroutine = coroutine
-        self._ended = ended
-        self._task: asyncio.Task[T] | None = None
-
-    def begin(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._task = loop.create_task(self.coroutine)
-        self._task.add_done_callback(self._on_done)
-
-    def cancel(self) -> None:
-        if self._task is None:  # The caller was interrupted before it has sent the request.
-            self.coroutine.close()
-        else:
-            self._task.cancel()
-
-    def result(self) -> T:
-        """Return or raise the result of a request that has ended. Any thread may ask."""
-        task, self._task = self._task, None
-        if task is None or task.cancelled():
-            raise CancelledError
-        try:
-            return task.result()
-        finally:
-            del task  # An error refers to this frame, and would be in a cycle with its task.
-
-    def _on_done(self, task: asyncio.Task[T]) -> None:
-        if not task.cancelled():
-            task.exception()  # Otherwise asyncio logs the error if the caller has left.
-        self._ended(self)
-
-
-def _complete[T](future: Future[T], request: _Request[T]) -> None:
+def _complete[T](future: Future[T], request: Request[T]) -> None:
     try:
         outcome = partial(future.set_result, request.result())
     except CancelledError:

@@ -10,6 +10,9 @@ leave the log and the state machine half changed.
 
 While the event loop waits for the disk, its timers do not fire. Each thread therefore also watches
 its own deadline.
+
+A call that is not alone becomes a `Request`, as in `LoopThread.call`. That method cannot replace
+this module, because it starts a task for every call, which costs a single write a tenth more.
 """
 
 import asyncio
@@ -21,6 +24,7 @@ from typing import Final
 
 from kvorum._base.platform.primitives import Empty, SimpleQueue
 from kvorum._base.protocol.declined import DECLINED, Declined
+from kvorum._base.threads.request import Request
 from kvorum._transport.backend import Backend
 from kvorum._transport.pending import RESOLUTION_SECONDS, is_write
 from kvorum.errors import Closed, DeadlineExceeded, KvorumError
@@ -34,28 +38,18 @@ first, because only the backend knows whether a write has begun."""
 class _BlockedCall:
     """A call whose thread waits for `outcome`."""
 
-    __slots__ = ("call", "is_wanted", "outcome", "task", "timeout_seconds")
+    __slots__ = ("call", "is_wanted", "outcome", "request", "timeout_seconds")
 
     def __init__(self, call: Call, timeout_seconds: float) -> None:
         self.call = call
         self.timeout_seconds = timeout_seconds
-        self.outcome: SimpleQueue[Reply | BaseException] = SimpleQueue()
+        self.outcome: SimpleQueue[Reply | KvorumError | Request[Reply]] = SimpleQueue()
         self.is_wanted = True
-        self.task: asyncio.Task[Reply] | None = None
-
-    def begin(self, backend: Backend) -> None:
-        calling = backend.call(self.call, timeout_seconds=self.timeout_seconds)
-        self.task = asyncio.create_task(calling)
-        self.task.add_done_callback(self._on_done)
+        self.request: Request[Reply] | None = None
 
     def cancel(self) -> None:
-        if self.task is not None:
-            self.task.cancel()
-
-    def _on_done(self, task: asyncio.Task[Reply]) -> None:
-        self.task = None
-        if not task.cancelled():
-            self.outcome.put(task.exception() or task.result())
+        if self.request is not None:
+            self.request.cancel()
 
 
 class Handover:
@@ -94,9 +88,9 @@ class Handover:
             raise
         finally:
             self.waiting.discard(blocked)
-        if isinstance(outcome, BaseException):
+        if isinstance(outcome, KvorumError):
             raise outcome
-        return outcome
+        return outcome.result() if isinstance(outcome, Request) else outcome
 
     def close(self) -> None:
         """Refuse the calls that the event loop has not taken yet."""
@@ -120,7 +114,9 @@ class Handover:
         for _ in range(count):
             blocked = arrived.popleft()
             if blocked.is_wanted and not (count == 1 and self._answer_alone(blocked)):
-                blocked.begin(self._backend)
+                calling = self._backend.call(blocked.call, timeout_seconds=blocked.timeout_seconds)
+                blocked.request = Request(calling, blocked.outcome.put)
+                blocked.request.begin(self._loop)
 
     def _answer_alone(self, blocked: _BlockedCall) -> bool:
         try:
