@@ -16,6 +16,7 @@ import pytest
 from django.contrib.sessions.backends.cache import SessionStore
 
 from kvorum import KV, InvalidArgument, NoNodeReachable, Overloaded, QuotaExceeded, limits
+from kvorum._base.threads.loop_thread import LoopThread
 from kvorum.integrations import STORE_IS_AWAY, _cache_store
 from kvorum.integrations.django import KvorumCache
 from kvorum.integrations.shared_store import shared_store
@@ -190,6 +191,15 @@ def test_batches_may_be_of_any_size(cache: KvorumCache) -> None:
     assert cache.get_many(items) == items
     cache.delete_many(list(items)[:-1])
     assert list(cache.get_many(items)) == list(items)[-1:]
+
+
+def test_get_many_needs_no_event_loop_unless_the_values_are_large(cache: KvorumCache) -> None:
+    cache.set_many({"a": 1, "b": 2})
+    with patch.object(LoopThread, "call", side_effect=AssertionError):
+        assert cache.get_many("abc") == {"a": 1, "b": 2}
+    large = dict.fromkeys("ab", bytes(limits.MAX_RESULT_BYTES // 2 + 1))
+    cache.set_many(large)
+    assert cache.get_many("abc") == large
 
 
 def test_clear_deletes_one_prefix(cache: KvorumCache) -> None:

@@ -9,7 +9,8 @@ Rules of this module:
   runs code of the application, which must not block the event loop of the store.
 - An integer is stored as its decimal text, so that the store can increment it atomically.
 - Operations on many keys are separate calls that are sent together. A transaction has limits for
-  its number of keys and its size, and a cache does not need its guarantees.
+  its number of keys and its size, and a cache does not need its guarantees. Only reads try one
+  transaction first, which costs half as much and needs no other thread.
 - With a near cache, every call that goes past it forgets the copies of its keys, also after an
   error. They could be older than what the call has seen.
 - `clear` deletes only the keys with the prefix, because the store may contain other data.
@@ -19,7 +20,7 @@ import os
 import pickle
 import re
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from hashlib import sha256
@@ -31,7 +32,14 @@ from kvorum._base.security import TLS, TokenSource
 from kvorum.codecs import encode_key
 from kvorum.durations import Duration, refuse_unix_time, to_seconds
 from kvorum.entry import Entry
-from kvorum.errors import Conflict, IntegerOverflow, KvorumError, NamespaceNotFound, NotAnInteger
+from kvorum.errors import (
+    Conflict,
+    IntegerOverflow,
+    KvorumError,
+    NamespaceNotFound,
+    NotAnInteger,
+    ResultTooLarge,
+)
 from kvorum.integrations import _evicting_store, _key_patterns
 from kvorum.integrations._circuit_breaker import FAILOVER_SECONDS, guard_sync, is_partly_away
 from kvorum.integrations._outage import Outage, ignoring
@@ -168,11 +176,17 @@ class CacheStore:
         async def read(kv: KV, key: bytes) -> Entry[bytes] | None:
             return await kv.get(key, type="bytes", consistency=consistency, timeout=self._timeout)
 
+        async def read_together(kv: KV, some: Iterable[bytes]) -> Sequence[Entry[bytes] | None]:
+            atomic = kv.atomic()
+            for key in some:
+                atomic.get(key, type="bytes")
+            return (await atomic.commit(consistency=consistency, timeout=self._timeout)).results
+
         if not is_session and (near := self._near()) is not None:
             found = self._get_near(near, wanted)
         else:
             with self._forgetting(wanted):
-                found = self._each(read, wanted)
+                found = self._each(read, wanted, read_together)
         return {key: entry.value for key, entry in found.items() if entry is not None}
 
     def _get_near(self, near: NearCache, wanted: Iterable[str]) -> dict[str, Entry[bytes] | None]:
@@ -505,13 +519,22 @@ class CacheStore:
         return self._prefix + b"\xff" + sha256(encoded).hexdigest().encode("ascii")
 
     def _each[T](
-        self, call: Callable[[KV, bytes], Awaitable[T]], names: Iterable[str]
+        self,
+        call: Callable[[KV, bytes], Awaitable[T]],
+        names: Iterable[str],
+        together: Callable[[KV, Iterable[bytes]], Awaitable[Sequence[T]]] | None = None,
     ) -> dict[str, T]:
-        """Make a call for each key. The result lacks the keys whose errors were ignored."""
+        """Make a call for each key. The result lacks the keys whose errors were ignored.
+
+        `together` replaces the calls for keys of one partition, unless its result is too large.
+        """
 
         async def call_all(some: list[str], kv: KV) -> dict[str, T]:
             if len(some) == 1:
                 return {some[0]: await call(kv, self._key(some[0]))}
+            if together is not None and known_partition_count(kv) == 1:
+                with suppress(ResultTooLarge):
+                    return dict(zip(some, await together(kv, map(self._key, some)), strict=True))
             await enter_event_loop()
             results = await gather_to_end(call(kv, self._key(key)) for key in some)
             return dict(zip(some, results, strict=True))
