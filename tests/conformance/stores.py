@@ -1,6 +1,7 @@
 """Opens the store of a combination. This module is translated like the scenarios."""
 
 import secrets
+import time
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
@@ -8,14 +9,16 @@ from typing import Any
 
 import kvorum
 from kvorum import KV, Conflict, limits
+from kvorum._transport.cluster.blocking_sessions import START_SECONDS
 from tests.conformance.combinations import Combination
 from tests.conformance.helpers import SPREAD, until
 from tests.conformance.with_tasks import IS_BLOCKING, open_store
 from tools.support.port_forwards import unreachable
 
 TIMEOUT_SECONDS = 30
-WARMING_CALLS = 64
-"""A blocking store takes its fastest route to a node only after it has made 50 calls."""
+NETWORKED = ("guest", "cluster", "follower")
+WARMING_SECONDS = 2 * START_SECONDS
+"""A blocking store takes its fastest route to a node only after it has made calls for a moment."""
 
 
 @dataclass
@@ -51,8 +54,12 @@ async def create(combination: Combination, target: str, **options: Any) -> Store
             target = f"kvorum://{follower.address}"
             root = await open_store(target, timeout=TIMEOUT_SECONDS, **options)
             kv = root if name == "default" else root.namespace(name)
-        for number in range(WARMING_CALLS if IS_BLOCKING else len(SPREAD)):
-            await kv.get(SPREAD[number % len(SPREAD)])
+        for key in SPREAD:
+            await kv.get(key)
+        warm_at = time.monotonic() + WARMING_SECONDS
+        while IS_BLOCKING and combination.kind in NETWORKED and time.monotonic() < warm_at:
+            for key in SPREAD:
+                await kv.get(key)
         return Store(combination, target, root, kv, resources.pop_all())
 
 
