@@ -1,10 +1,10 @@
 // Sends a call to one node after the other, until it is answered or its deadline has passed.
 //
-// nodes.ts chooses the node, channel.ts makes an attempt, and transitions.ts decides what follows.
+// nodes.ts chooses the node, channel.ts makes an attempt, and retries.ts handles its failure.
 import { randomInt } from "node:crypto";
 import { setMaxListeners } from "node:events";
 import { type MethodDefinition, type ServiceError, status } from "@grpc/grpc-js";
-import type { Outcome, Route } from "./channel.js";
+import type { Route } from "./channel.js";
 import { CircuitBreaker } from "./circuit-breaker.js";
 import { Dialer } from "./dialer.js";
 import { clientError, isFromNode, KvorumError, serviceError } from "../base/errors.js";
@@ -14,7 +14,7 @@ import { Nodes } from "./nodes.js";
 import type { ConnectionOptions } from "./options.js";
 import { Semaphore } from "../base/semaphore.js";
 import { MAX_TIMER_MS, nextTurn, performance, setTimeout, sleep } from "../base/timers.js";
-import { decide, type Event, eventOf } from "./transitions.js";
+import { Retries } from "./retries.js";
 import type { Turn } from "./write-order.js";
 
 /** A frozen node must not use up the time of the whole call. */
@@ -202,23 +202,23 @@ export class Connection {
     const end = began + timeoutMs;
     const nodes = group ? this.nodesOf(group) : this.nodes;
     nodes.useToken(this.dialer.readToken());
-    let error: KvorumError | undefined;
-    let [mayStream, lostStreams, needsHeadroom, problem] = [true, 0, false, ""];
+    const retries = new Retries(nodes, end);
     for (;;) {
-      if (this.isClosed) throw closed(error?.mayBeApplied);
+      if (this.isClosed) throw closed(retries.error?.mayBeApplied);
       // This check precedes `request`, because the cluster limits the open numbers of a client.
       if (turn && !turn.isNext) {
-        await this.waitForTurn(turn, began, timeoutMs, error);
+        await this.waitForTurn(turn, began, timeoutMs, retries.error);
         continue;
       }
       const channel = nodes.choose();
       const ms = Math.min(ATTEMPT_MS, end - performance.now());
-      const fields = needsHeadroom ? { ...request(), useHeadroom: true } : request();
-      const route = channel.route(method, fields, mayStream);
+      const fields = retries.needsHeadroom ? { ...request(), useHeadroom: true } : request();
+      const route = channel.route(method, fields, retries.mayStream);
       if (turn && !turn.enter(laneOf(route))) {
-        await this.waitForTurn(turn, began, timeoutMs, error);
+        await this.waitForTurn(turn, began, timeoutMs, retries.error);
         continue;
       }
+
       if (turn) turn.isInDoubt = true;
       let outcome = await channel.attempt(method, route, ms);
       turn?.exit();
@@ -226,60 +226,24 @@ export class Connection {
         const problem = await channel.identify();
         if (problem) outcome = { failure: serviceError(status.UNAVAILABLE, problem) };
       }
-      const { failure, by } = outcome;
+      const { failure } = outcome;
       if (!failure) {
         this.hasAnswered = true;
         this.breaker?.onAnswer();
         return outcome.response!;
       }
-      if (this.isClosed) throw closed(new KvorumError(failure, error).mayBeApplied);
-      const { origin } = fields as Partial<TxnRequest>;
-      const event = eventOfOutcome(outcome);
-      if (event === "ENDED") lostStreams += 1;
-      // A registration is never in doubt, because each of its attempts has a new ID.
-      const isInDoubt = error?.mayBeApplied && (origin !== undefined || event === "ENDED");
-      error = new KvorumError(failure, error);
+
+      if (this.isClosed) throw closed(new KvorumError(failure, retries.error).mayBeApplied);
+      const failed = retries.record(outcome, fields as Partial<TxnRequest>);
+      const { error } = failed;
       if (turn) turn.isInDoubt = error.mayBeApplied;
       if (error.retryMs !== undefined) this.setback = { failure, at: performance.now() };
-      // The last attempt may be too short to run into the problem of the others.
-      if (failure.code !== status.DEADLINE_EXCEEDED) problem = failure.message;
-      else if (problem) error.message += ` (before that: ${problem})`;
-      const action = decide(event, isInDoubt ? "RESENT" : "SENT");
-      switch (action) {
-        case "FAIL":
-        case "GIVE_UP":
-        case "RENUMBER":
-          throw error;
-        case "RECONNECT":
-          if (!by) throw error;
-          mayStream = false;
-          continue;
-        case "RESEND":
-          mayStream = false;
-          if (performance.now() >= end) throw error;
-          continue;
-        case "FIND_LEADER":
-          if (by) {
-            mayStream = false; // A node forwards only unary calls.
-            continue;
-          }
-          nodes.leave(channel);
-          break;
-        case "RETRY":
-          nodes.leave(channel, { isOverloaded: event === "OVERLOADED" });
-          break;
-        case "USE_HEADROOM":
-          needsHeadroom = true;
-          break;
-        default:
-          action satisfies never;
-      }
+      if (retries.prepare(failed, channel) === "NOW") continue;
       if (!this.hasAnswered && !isFromNode(failure)) {
         error.message += this.dialer.adviceOnTls(channel.address);
       }
       if (!(await this.pause(nodes, error.retryMs ?? 100, end))) throw error;
       this.retriedAt = performance.now();
-      mayStream = lostStreams < 2; // A proxy may end every stream before the answer.
     }
   }
 
@@ -304,9 +268,3 @@ export class Connection {
 
 /** Returns the lane of an attempt (write-order.ts). A new object is a lane of its own. */
 const laneOf = ({ stream }: Route): object => (stream?.session.keepsOrder ? stream.session : {});
-
-function eventOfOutcome({ failure, by }: Outcome<unknown>): Event {
-  if (by !== "end") return eventOf(new KvorumError(failure!));
-  // A node ends a stream only when it has answered all calls that it has begun.
-  return isFromNode(failure!) ? "WRONG_NODE" : "ENDED";
-}

@@ -1,7 +1,7 @@
 // Decides what an error, or the end of a stream, means for a call. This module is pure.
 //
 // The table has the rows of client/kvorum/_transport/transitions.py for calls to the
-// leader, and a test compares the two. connection.ts carries out the actions.
+// leader, and a test compares the two. retries.ts carries out the actions.
 //
 // Reads, and writes that were certainly not applied, can always be sent again. A lost write can be
 // sent again because it keeps its number, by which the cluster applies it only once.
