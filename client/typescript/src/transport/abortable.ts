@@ -3,6 +3,10 @@
 // grpc-js cannot give up connecting. A lost machine would keep the program from ending for minutes,
 // and a frozen node with TLS forever. But grpc-js passes each address of its resolver to
 // `net.connect`, which accepts an AbortSignal there. Tests check this for the pinned version.
+//
+// Resolvers are an experimental interface of grpc-js, which is why package.json pins its version.
+// No stable one reaches the socket: no option supplies it or limits the time for connecting, and
+// `close` ends only a connection that has completed its TCP and TLS handshakes.
 import { type ChannelOptions, experimental } from "@grpc/grpc-js";
 import { setImmediate } from "../base/timers.js";
 
