@@ -1,5 +1,4 @@
 // Checks arguments. A value of a wrong type is a TypeError, and one outside its range a RangeError.
-import type { Kvorum } from "../calls/client.js";
 import { typeOf } from "./json.js";
 
 export function wrongType(expected: string, given: unknown): TypeError {
@@ -98,7 +97,6 @@ export const callable = expecting<(...given: any[]) => unknown>(
   "a function",
   (value) => typeof value === "function",
 );
-export const checkClient = expecting<Kvorum>("a client from Kvorum.connect", (kv) => kv?.txn);
 
 export const choice =
   <T extends string>(...known: T[]) =>

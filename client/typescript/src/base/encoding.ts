@@ -93,6 +93,8 @@ export const PAGING = options({
   reverse: boolean,
 });
 export type Paging = OptionsOf<typeof PAGING>;
+/** The last page has an empty cursor. All other pages have `limit` entries. */
+export type Page<T> = { entries: Entry<T>[]; cursor: string };
 
 /** Returns the fields of a list for these options, and whether it has to be complete. */
 export function paging(given: Paging) {

@@ -1,7 +1,7 @@
 // The writes that `kv.atomic()` and `kv.transaction()` collect, and their commit.
 import { isDeepStrictEqual } from "node:util";
 import { expecting, int64, type OptionsOf, options, positive } from "../base/arguments.js";
-import type { Kvorum } from "./client.js";
+import type { Store } from "./store.js";
 import { EXPIRY, encode, expiry, utf8, valueType } from "../base/encoding.js";
 import { clientError, type KvorumError } from "../base/errors.js";
 import type {
@@ -25,11 +25,11 @@ export interface Part {
    * Completes the operations before the commit, and returns the check under which they are right.
    * If that check fails, the caller sees no conflict: this function and the commit run again.
    */
-  guard?(kv: Kvorum): Promise<{ key: Buffer; revision: bigint }>;
+  guard?(kv: Store): Promise<{ key: Buffer; revision: bigint }>;
   /** Returns true if it has removed the cause of this error. The commit then runs again. */
-  recover?(kv: Kvorum, error: unknown): Promise<boolean>;
+  recover?(kv: Store, error: unknown): Promise<boolean>;
   /** Gets the result of an operation, or the error of the commit. */
-  after?(kv: Kvorum, result?: OperationResult, error?: unknown): Promise<void>;
+  after?(kv: Store, result?: OperationResult, error?: unknown): Promise<void>;
 }
 
 type Write = { operation: DeepPartial<Operation>; part: Part };
@@ -53,7 +53,7 @@ export abstract class Change {
   protected readonly writes = new Map<string | object, Write>();
   protected isOpen = true;
 
-  constructor(protected readonly kv: Kvorum) {}
+  constructor(protected readonly kv: Store) {}
 
   put(key: string, value: unknown, given?: OptionsOf<typeof PUT>): this {
     const { type, ...ttl } = PUT(given);
@@ -78,7 +78,7 @@ export abstract class Change {
   }
 
   /** Only for patterns. `owner` is the client of the pattern. */
-  include(owner: Kvorum, part: Part): this {
+  include(owner: Store, part: Part): this {
     this.checkOpen();
     if (owner.namespace !== this.kv.namespace) {
       throw new TypeError(
@@ -108,7 +108,7 @@ export abstract class Change {
   }
 
   /** Returns the result, in which only one of `checks` can have failed. */
-  protected async send(kv: Kvorum): Promise<TransactionResult> {
+  protected async send(kv: Store): Promise<TransactionResult> {
     const writes = [...this.writes.values()];
     const operations = writes.map(({ operation }) => operation);
     for (;;) {
@@ -143,5 +143,5 @@ export const conflict = (key: string) =>
 const checkChange = expecting<Change>("a result of kv.atomic(), or txn", (one) => one?.include);
 
 /** Adds the part of a pattern to a change. */
-export const include = (change: Change, kv: Kvorum, part: Part): void =>
+export const include = (change: Change, kv: Store, part: Part): void =>
   void checkChange(change).include(kv, part);

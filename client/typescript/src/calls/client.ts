@@ -29,6 +29,7 @@ import {
   expiry,
   MAX_KEY_BYTES,
   PAGING,
+  type Page,
   type Paging,
   paging,
   prefixRange,
@@ -60,16 +61,10 @@ import { keyOfPrefix, keyOfRange, partitionOf, partitionOfAll } from "../base/pa
 import { REPEATED } from "../transport/session.js";
 import { performance, sleep } from "../base/timers.js";
 import { traced } from "../base/tracing.js";
+import type { Known, Store } from "./store.js";
 import { DEFAULT_ATTEMPTS, Transaction, untilCommitted } from "./transaction.js";
 import { Watch, type WatchOptions } from "./watch.js";
 import { type Request, readList } from "./whole-list.js";
-
-/** Forbids fields that the message lacks. TypeScript itself does this only in object literals. */
-type Known<T, Message> = T extends Buffer | string | number | bigint | boolean | undefined
-  ? T
-  : T extends (infer Item)[]
-    ? Known<Item, Message extends (infer Element)[] ? Element : never>[]
-    : { [K in keyof T]: K extends keyof Message ? Known<T[K], NonNullable<Message[K]>> : never };
 
 const GET = options({ type: valueType, ...CALL.fields });
 const DELETE = options({
@@ -104,14 +99,14 @@ const PATTERN = options({ allowEviction: boolean });
 type GetOptions = OptionsOf<typeof GET>;
 type PutOptions = Expiry & GetOptions;
 export type Condition = OptionsOf<typeof CONDITION>;
-/** The last page has an empty cursor. All other pages have `limit` entries. */
-export type Page<T> = { entries: Entry<T>[]; cursor: string };
 /** One of the fields is required, because `list({})` is a ListRequest. */
 export type ListOptions = OptionsOf<typeof LIST> &
   ({ prefix: string } | { limit: Paging["limit"] } | { cursor: Paging["cursor"] });
 
 /** `scan` reads this many entries at a time. */
 export const SCAN_PAGE_SIZE = 1000;
+
+export const checkClient = expecting<Kvorum>("a client from Kvorum.connect", (kv) => kv?.txn);
 
 export function checksOf(key: Buffer, { ifAbsent, ifRevision }: Condition) {
   if (ifAbsent && ifRevision !== undefined)
@@ -132,7 +127,7 @@ const isRequest = (given: any) =>
  */
 const dropped = new FinalizationRegistry((connection: Connection) => void connection.close());
 
-export class Kvorum implements AsyncDisposable {
+export class Kvorum implements Store, AsyncDisposable {
   /** Only for the package: the timeout and the signal of a result of `within`. */
   readonly limits?: Limits;
   /** Only for the package: the options of a result of `forLease`. */

@@ -5,11 +5,12 @@
 import { expecting, type OptionsOf, options, required, text } from "../base/arguments.js";
 import { outsideTransaction, runBody } from "../base/transaction-guard.js";
 import { Change, conflict } from "./change.js";
-import type { Kvorum, Page } from "./client.js";
+import type { Store } from "./store.js";
 import {
   decode,
   entryOf,
   PAGING,
+  type Page,
   paging,
   prefixRange,
   utf8,
@@ -51,7 +52,7 @@ export class Transaction extends Change {
   private lost?: KvorumError;
 
   /** Runs the body once. Returns its result, or the conflict. */
-  static async attempt<T>(kv: Kvorum, body: (txn: Transaction) => T | Promise<T>) {
+  static async attempt<T>(kv: Store, body: (txn: Transaction) => T | Promise<T>) {
     const txn = new Transaction(kv);
     let value: T;
     try {
@@ -158,7 +159,7 @@ export const checkTransaction = expecting<Transaction>(
 
 /** Repeats an attempt that returns a conflict, with random pauses. `kv` has the time for all. */
 export async function untilCommitted<T>(
-  kv: Kvorum,
+  kv: Store,
   attempts: number,
   attempt: () => Promise<{ value: T } | KvorumError>,
 ): Promise<T> {

@@ -2,7 +2,7 @@
 import { boolean, CALL, choice, defined, type OptionsOf, options } from "../base/arguments.js";
 import { positive, revisionOf, text } from "../base/arguments.js";
 import { outsideTransaction } from "../base/transaction-guard.js";
-import type { Kvorum } from "./client.js";
+import type { Store } from "./store.js";
 import { entryOf, fromUtf8, serializable, utf8 } from "../base/encoding.js";
 import { clientError } from "../base/errors.js";
 import type { Feed } from "../transport/watches/feed.js";
@@ -63,7 +63,7 @@ export class Watch<T = unknown>
   private hasLoop = false;
 
   constructor(
-    private readonly kv: Kvorum,
+    private readonly kv: Store,
     private readonly feeds: Feeds,
     given: WatchOptions,
   ) {

@@ -2,8 +2,8 @@
 //
 // `skipSuccessfulRequests` takes back a request without the receipt that a RateLimiter needs. This
 // store counts in records that expire with their window.
-import { checkClient, positive } from "../base/arguments.js";
-import type { Kvorum } from "../calls/client.js";
+import { positive } from "../base/arguments.js";
+import { checkClient, type Kvorum } from "../calls/client.js";
 import { below, checkName } from "../base/encoding.js";
 
 /** Returns a store for the option `store` of one limit. Stores with the same name share counts. */

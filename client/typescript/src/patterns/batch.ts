@@ -3,7 +3,6 @@
 import {
   boolean,
   CALL,
-  checkClient,
   type Items,
   listOf,
   type OptionsOf,
@@ -11,7 +10,7 @@ import {
   pairsOf,
 } from "../base/arguments.js";
 import { shareBetweenBundles } from "../base/bundles.js";
-import type { Kvorum } from "../calls/client.js";
+import { checkClient, type Kvorum } from "../calls/client.js";
 import { decode, EXPIRY, expiry, toJson, utf8 } from "../base/encoding.js";
 
 type Item = { key: Buffer; value?: Buffer };

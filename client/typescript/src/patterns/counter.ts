@@ -2,7 +2,6 @@
 import {
   CALL,
   type CallOptions,
-  checkClient,
   checkText,
   defined,
   int64,
@@ -13,7 +12,7 @@ import {
   type Rest,
 } from "../base/arguments.js";
 import { BOUNDS, boundsOf, type Change, include, type Part } from "../calls/change.js";
-import type { Kvorum } from "../calls/client.js";
+import { checkClient, type Kvorum } from "../calls/client.js";
 import { below, checkName, utf8 } from "../base/encoding.js";
 import { hasReason } from "../base/errors.js";
 import { checkTransaction, type Transaction } from "../calls/transaction.js";

@@ -1,14 +1,13 @@
 // Values that expire by the clock of the cluster.
 import {
   type CallOptions,
-  checkClient,
   type OptionsOf,
   options,
   positive,
   type Rest,
   required,
 } from "../base/arguments.js";
-import type { Kvorum } from "../calls/client.js";
+import { checkClient, type Kvorum } from "../calls/client.js";
 import { below, checkName, decode, escapePart, toJson, utf8 } from "../base/encoding.js";
 
 const OPTIONS = options({ ttlMs: required(positive) });

@@ -8,18 +8,11 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import { randomBytes } from "node:crypto";
 import { hostname } from "node:os";
-import {
-  CALL,
-  callable,
-  checkClient,
-  nonNegative,
-  type OptionsOf,
-  options,
-} from "../base/arguments.js";
+import { CALL, callable, nonNegative, type OptionsOf, options } from "../base/arguments.js";
 import { positive, type Rest, text } from "../base/arguments.js";
 import { outsideTransaction } from "../base/transaction-guard.js";
 import { type Change, include } from "../calls/change.js";
-import type { Kvorum } from "../calls/client.js";
+import { checkClient, type Kvorum } from "../calls/client.js";
 import { escapePart, prefixRange, toJson, utf8 } from "../base/encoding.js";
 import { clientError, KvorumError } from "../base/errors.js";
 import { Check_Comparison } from "../generated/kvorumpb/v1/command.js";

@@ -1,6 +1,6 @@
 // Pages of the keys with a prefix.
-import { CALL, checkClient, checkText, type OptionsOf, options } from "../base/arguments.js";
-import type { Kvorum } from "../calls/client.js";
+import { CALL, checkText, type OptionsOf, options } from "../base/arguments.js";
+import { checkClient, type Kvorum } from "../calls/client.js";
 
 const DEFAULT_PAGE_SIZE = 20;
 const MAX_PAGE_SIZE = 100;

@@ -1,11 +1,11 @@
 // Adds jobs to the queues whose workers run in Python, and cancels them.
 // docs/patterns/protocol.md has the keys.
 import { randomBytes } from "node:crypto";
-import { CALL, type CallOptions, checkClient, checkText, integer } from "../base/arguments.js";
+import { CALL, type CallOptions, checkText, integer } from "../base/arguments.js";
 import { nonNegative, type OptionsOf, options, required, type Rest } from "../base/arguments.js";
 import { wrongType } from "../base/arguments.js";
 import { type Change, include } from "../calls/change.js";
-import type { Kvorum } from "../calls/client.js";
+import { checkClient, type Kvorum } from "../calls/client.js";
 import { escapePart, fromJson, toJson, utf8 } from "../base/encoding.js";
 import { hasReason } from "../base/errors.js";
 import { typeOf } from "../base/json.js";

@@ -1,15 +1,9 @@
 // Allows each identifier `limit` events in a window, for all programs together.
 import { randomBytes } from "node:crypto";
-import {
-  type CallOptions,
-  checkClient,
-  choice,
-  type OptionsOf,
-  options,
-} from "../base/arguments.js";
+import { type CallOptions, choice, type OptionsOf, options } from "../base/arguments.js";
 import { integer, positive, required, type Rest, text, withoutIndex } from "../base/arguments.js";
 import { type Change, include } from "../calls/change.js";
-import type { Kvorum } from "../calls/client.js";
+import { checkClient, type Kvorum } from "../calls/client.js";
 import { below, checkName, utf8 } from "../base/encoding.js";
 import { RateLimit_Algorithm } from "../generated/kvorumpb/v1/command.js";
 import { refuseComputedWindow } from "./shared/computed-windows.js";

@@ -1,10 +1,10 @@
 // Login sessions. Every write checks that its session exists, so no late request can restore one.
 import { randomBytes } from "node:crypto";
 import { crc32 } from "node:zlib";
-import { CALL, type CallOptions, callable, checkClient, checkText } from "../base/arguments.js";
+import { CALL, type CallOptions, callable, checkText } from "../base/arguments.js";
 import { type OptionsOf, options, positive, required, type Rest } from "../base/arguments.js";
 import { withoutIndex, wrongType } from "../base/arguments.js";
-import type { Kvorum } from "../calls/client.js";
+import { checkClient, type Kvorum } from "../calls/client.js";
 import { escapePart, fromJson, prefixRange, sha256, toJson, utf8 } from "../base/encoding.js";
 import { hasReason } from "../base/errors.js";
 import { typeOf } from "../base/json.js";

@@ -10,9 +10,9 @@
 // metadata of its own record then names the user, and the login ends when those are deleted.
 import type { ServerResponse } from "node:http";
 import { isDeepStrictEqual } from "node:util";
-import { checkClient, expecting, type OptionsOf, options } from "../../base/arguments.js";
+import { expecting, type OptionsOf, options } from "../../base/arguments.js";
 import { positive, text, wrongType } from "../../base/arguments.js";
-import type { Kvorum } from "../../calls/client.js";
+import { checkClient, type Kvorum } from "../../calls/client.js";
 import { below, checkName, sha256, toJson, utf8 } from "../../base/encoding.js";
 import { hasReason } from "../../base/errors.js";
 import { Check_Comparison } from "../../generated/kvorumpb/v1/command.js";

@@ -3,7 +3,6 @@ import {
   CALL,
   type CallOptions,
   callable,
-  checkClient,
   checkText,
   choice,
   listOf,
@@ -15,7 +14,7 @@ import {
 } from "../../base/arguments.js";
 import { outsideTransaction } from "../../base/transaction-guard.js";
 import { type Change, include } from "../../calls/change.js";
-import type { Kvorum } from "../../calls/client.js";
+import { checkClient, type Kvorum } from "../../calls/client.js";
 import { below, prefixRange, sha256, toJson } from "../../base/encoding.js";
 import { hasReason, KvorumError } from "../../base/errors.js";
 import {

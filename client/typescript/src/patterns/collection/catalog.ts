@@ -2,6 +2,7 @@
 // docs/patterns/protocol.md has its format and its rules.
 import { isDeepStrictEqual } from "node:util";
 import type { Kvorum } from "../../calls/client.js";
+import type { Store } from "../../calls/store.js";
 import { checkName, entryOf, fromJson, prefixRange, toJson, utf8 } from "../../base/encoding.js";
 import { KvorumError } from "../../base/errors.js";
 import type { IndexEntry, Record as StoredRecord } from "../../generated/kvorumpb/v1/command.js";
@@ -88,7 +89,7 @@ export class Catalog<T> {
   }
 
   /** Reads the catalog within the limits of `caller`. Creates it if the collection is new. */
-  static async read<T>(kv: Kvorum, name: string, indexes: Indexes<T>, caller: Kvorum) {
+  static async read<T>(kv: Kvorum, name: string, indexes: Indexes<T>, caller: Store) {
     const key = catalogKey(name);
     const record = await caller.get(key);
     const all = Object.entries(indexes).map(([index, one]) => [checkName(index), declare(one)]);

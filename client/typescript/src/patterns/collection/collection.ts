@@ -5,7 +5,6 @@ import {
   CALL,
   type CallOptions,
   callable,
-  checkClient,
   expecting,
   listOf,
   type OptionsOf,
@@ -15,7 +14,14 @@ import {
 } from "../../base/arguments.js";
 import { outsideTransaction } from "../../base/transaction-guard.js";
 import { type Change, conflict, include } from "../../calls/change.js";
-import { CONDITION, checksOf, type Kvorum, SCAN_PAGE_SIZE } from "../../calls/client.js";
+import {
+  CONDITION,
+  checkClient,
+  checksOf,
+  type Kvorum,
+  SCAN_PAGE_SIZE,
+} from "../../calls/client.js";
+import type { Store } from "../../calls/store.js";
 import {
   below,
   EXPIRY,
@@ -199,7 +205,7 @@ export class Collection<T> {
 
   deleteFrom(change: Change, id: string): void {
     const key = this.keyOf(id);
-    const guard = async (kv: Kvorum) => ({ key, revision: await checkOwn(kv, this.name, key) });
+    const guard = async (kv: Store) => ({ key, revision: await checkOwn(kv, this.name, key) });
     const operations = [{ delete: { key } }];
     include(change, this.kv, RESERVED.has(this.name) ? { operations, guard } : { operations });
   }
@@ -384,7 +390,7 @@ export class Collection<T> {
   }
 
   /** Removes a new index that has refused a write. Returns whether the write can be repeated. */
-  private async recover(kv: Kvorum, catalog: Catalog<T>, error: unknown): Promise<boolean> {
+  private async recover(kv: Store, catalog: Catalog<T>, error: unknown): Promise<boolean> {
     const index = hasReason(error, "UNIQUE_VIOLATION") ? error.metadata.index : "";
     if (!index.startsWith(`${this.name}:`)) return false;
     try {
@@ -397,7 +403,7 @@ export class Collection<T> {
   }
 
   /** Gives a put its entries, and returns their version of the catalog, which is not `outdated`. */
-  private async index(kv: Kvorum, put: Put, record: T, outdated?: Catalog<T>) {
+  private async index(kv: Store, put: Put, record: T, outdated?: Catalog<T>) {
     if (RESERVED.has(this.name)) await checkOwn(kv, this.name, put.key);
     for (let isFresh = this.catalog === outdated; ; isFresh = true) {
       const catalog = isFresh ? await this.readCatalog(kv) : this.catalog;
@@ -413,7 +419,7 @@ export class Collection<T> {
     }
   }
 
-  private async readCatalog(kv: Kvorum): Promise<Catalog<T>> {
+  private async readCatalog(kv: Store): Promise<Catalog<T>> {
     return (this.catalog = await Catalog.read(this.kv, this.name, this.indexes, kv));
   }
 
@@ -512,7 +518,7 @@ export class Collection<T> {
    * Throws if the writer of the stored record has indexed its times differently. The catalog cannot
    * describe a function, and replacing such an entry would free a unique value.
    */
-  private async checkTimes(kv: Kvorum, key: Buffer, catalog: Catalog<T>): Promise<void> {
+  private async checkTimes(kv: Store, key: Buffer, catalog: Catalog<T>): Promise<void> {
     const stored = await kv.get(key);
     if (!stored) return;
     for (const { index, value } of this.timesIn(stored.indexEntries, catalog)) {

@@ -1,5 +1,6 @@
 // Separates a collection from another pattern that has the same keys.
 import type { Kvorum } from "../../calls/client.js";
+import type { Store } from "../../calls/store.js";
 import { utf8 } from "../../base/encoding.js";
 import type { Record as StoredRecord } from "../../generated/kvorumpb/v1/command.js";
 import { catalogKey, ignoreDenial, isRecord } from "./catalog.js";
@@ -21,7 +22,7 @@ export function isOwn(name: string, record: StoredRecord): boolean {
 }
 
 /** Throws if a change would destroy a key of the other pattern. Returns its revision. */
-export async function checkOwn(kv: Kvorum, name: string, key: Buffer): Promise<bigint> {
+export async function checkOwn(kv: Store, name: string, key: Buffer): Promise<bigint> {
   const record = await kv.get(key);
   if (record && !isOwn(name, record)) {
     throw new RangeError(`"${key}" belongs to another pattern: rename the collection "${name}"`);

@@ -1,6 +1,6 @@
 // Checks and changes feature flags. flags.ts has their rules, and local-copy.ts the local copy.
-import { boolean, type CallOptions, checkClient, type Rest } from "../../base/arguments.js";
-import type { Kvorum } from "../../calls/client.js";
+import { boolean, type CallOptions, type Rest } from "../../base/arguments.js";
+import { checkClient, type Kvorum } from "../../calls/client.js";
 import { checkName, utf8 } from "../../base/encoding.js";
 import { typeOf } from "../../base/json.js";
 import { performance, setTimeout } from "../../base/timers.js";

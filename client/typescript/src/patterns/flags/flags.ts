@@ -1,7 +1,7 @@
 // Feature flags. The cluster stores their rules, and each program evaluates them itself.
 import { createHash } from "node:crypto";
-import { type CallOptions, checkClient, withoutIndex, wrongType } from "../../base/arguments.js";
-import type { Kvorum } from "../../calls/client.js";
+import { type CallOptions, withoutIndex, wrongType } from "../../base/arguments.js";
+import { checkClient, type Kvorum } from "../../calls/client.js";
 import { checkName, fromJson, toJson, utf8 } from "../../base/encoding.js";
 import { typeOf } from "../../base/json.js";
 

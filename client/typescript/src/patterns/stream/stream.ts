@@ -4,7 +4,6 @@ import {
   CALL,
   type CallOptions,
   callable,
-  checkClient,
   expecting,
   type OptionsOf,
   options,
@@ -12,7 +11,7 @@ import {
   type Rest,
 } from "../../base/arguments.js";
 import { type Change, include } from "../../calls/change.js";
-import type { Kvorum } from "../../calls/client.js";
+import { checkClient, type Kvorum } from "../../calls/client.js";
 import {
   decode,
   encode,

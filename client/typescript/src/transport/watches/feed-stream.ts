@@ -6,7 +6,7 @@ import { type Client, type ClientDuplexStream, type ServiceError, status } from 
 import { markAsBackground } from "../background.js";
 import { metadataOf } from "../dialer.js";
 import { errorOfReply, KvorumError, serviceError } from "../../base/errors.js";
-import type { Feed } from "./feed.js";
+import type { Feed, FeedCarrier } from "./feed.js";
 import {
   WatchRequest,
   type WatchResponse,
@@ -41,7 +41,7 @@ export interface StreamOwner {
   onClose(stream: FeedStream): void;
 }
 
-export class FeedStream {
+export class FeedStream implements FeedCarrier {
   /** True if the node has ended a watch that may continue, and none began or closed since. */
   hasRefused = false;
   private readonly call: ClientDuplexStream<WatchRequest, WatchResponse>;

@@ -4,7 +4,6 @@
 // watch ends with COMPACTED if its revision may have another meaning now: the cluster was restored,
 // the leader has not reached the revision, or the revision was the newest one at another log time.
 import { clientError, type KvorumError } from "../../base/errors.js";
-import type { FeedStream } from "./feed-stream.js";
 import type {
   BeginWatch,
   Changes,
@@ -20,8 +19,15 @@ export interface FeedOwner {
   forget(feed: Feed): void;
 }
 
+/** What a watch asks of the stream that carries it. */
+export interface FeedCarrier {
+  /** Lets the node continue a watch that it has paused. */
+  resume(feed: Feed): void;
+  remove(feed: Feed): void;
+}
+
 export class Feed {
-  stream?: FeedStream;
+  stream?: FeedCarrier;
   /** The ID of the watch on its stream. */
   id = 0n;
   isPaused = false;
