@@ -251,7 +251,7 @@ func follow(client pb.WatchClient, prefix string, revision *int64) error {
 	// If this fails, Recv returns the cause.
 	stream.Send(&pb.WatchRequest{Request: &pb.WatchRequest_Begin{Begin: &pb.BeginWatch{
 		Selection:     &pb.BeginWatch_Prefix{Prefix: []byte(prefix)},
-		AfterRevision: proto.Int64(*revision),
+		AfterRevision: new(*revision),
 	}}})
 	var changes []*pb.Change
 	for {
