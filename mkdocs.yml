@@ -76,7 +76,6 @@ nav:
       - Other clients:
           - node-js.md
           - other-languages.md
-          - java.md
           - etcd.md
   - Patterns:
       - patterns/index.md

@@ -54,7 +54,6 @@ WITHOUT_PROGRAMS = {
     *("docs/console.md", "docs/etcd.md", "docs/other-languages.md", "docs/patterns/protocol.md"),
     *("docs/glossary.md", "docs/faq.md", "docs/changelog.md", "docs/writing-a-client.md"),
     "docs/overlapping-requests.md",  # a rule, whose examples are in the pages of the frameworks
-    "docs/java.md",  # tests/e2e/connections/test_java.py runs its code
     "docs/node-js.md",  # tests/typescript runs its code
     "docs/django.md",  # tests/e2e/local/test_install.py runs its files
     *(
@@ -211,7 +210,6 @@ def test_links_lead_somewhere(page: str) -> None:
 
 PATH = re.compile(r"[\w*][\w*.-]*(/[\w*./-]*|\.(py|proto|md|toml|txt|json|ya?ml|sh|svg))")
 NOT_IN_THE_REPOSITORY = {
-    "src/main/java",
     *("cluster.json", "kvorum.json", "log/", "state/", "report.json", "report.txt"),
     *("states/", "states/1/812", "checkpoints/"),
     *("sharing/owner", "sharing/grpc", "sharing/history-N"),

@@ -1,4 +1,4 @@
-"""Builds and runs the client of docs/java.md from the text of that page. Maven downloads gRPC."""
+"""Runs the client in examples/java with the commands of its README. Maven downloads gRPC."""
 
 import re
 import shutil
@@ -12,14 +12,8 @@ from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.node.secured import secured_node
 from tests.support.page_commands import commands_below
 from tests.support.shell import BUILD_SECONDS, lines, running, shell
-from tests.support.sources import ROOT
 
-PAGE = "docs/java.md"
-POM, *CLASSES, TLS = re.findall(r"(?ms)^```\w+\n(.*?)^```", (ROOT / PAGE).read_text())
-
-
-def test_the_code_fits_the_column() -> None:
-    assert [line for line in "".join([POM, *CLASSES, TLS]).splitlines() if len(line) > 88] == []
+README = "examples/java/README.md"
 
 
 @pytest.mark.slow
@@ -29,13 +23,8 @@ def test_the_code_fits_the_column() -> None:
 async def test_the_client_writes_and_watches_through_failures(
     tmp_path: Path, empty_cluster: LocalCluster
 ) -> None:
-    shell(commands_below("Create the project", PAGE), tmp_path)
-    (tmp_path / "pom.xml").write_text(POM)
-    secured = re.sub(r" *Channel channel = .*\n", TLS, CLASSES[0]).replace("Main", "Secured")
-    for code in (*CLASSES, f"import java.io.File; import io.grpc.stub.MetadataUtils;\n{secured}"):
-        [name] = re.findall(r"(?m)^(?:public )?class (\w+)", code)
-        (tmp_path / f"src/main/java/{name}.java").write_text(code)
-    [run] = re.findall(r"(?m)^    (mvn .*\\\n.*)", (ROOT / PAGE).read_text())
+    shell(commands_below("Create the project", README), tmp_path)
+    run = commands_below("Run the program", README).strip()
 
     def command(addresses: str) -> str:
         return re.sub(r"127\.0\.0\.1:\S+", addresses, run)
@@ -59,7 +48,6 @@ async def test_the_client_writes_and_watches_through_failures(
 
     async with secured_node(tmp_path / "secured") as node:
         shutil.copy(node.certificates.directory / "ca.crt", tmp_path)
-        token = f"KVORUM_TOKEN={node.tokens['administrator']}"
-        secured_run = f"{token} {command(node.address).replace('=Main', '=Secured')}"
-        async with running(secured_run, tmp_path) as output:
+        variables = f"KVORUM_TLS_CA=ca.crt KVORUM_TOKEN={node.tokens['administrator']}"
+        async with running(f"{variables} {command(node.address)}", tmp_path) as output:
             assert (await lines(output, 1, BUILD_SECONDS))[0].endswith("visits: 1")
