@@ -11,8 +11,8 @@ from tests.support.node.secured import SecuredNode, secured_node
 from tests.support.typescript import build, install
 
 PACKAGES = (
-    "express@5.1.0 express-session@1.19.0 passport@0.7.0 @types/express-session@1.18.2 "
-    "express-rate-limit@8.7.6 keyv@5.6.0 keyv6@npm:keyv@6.2.0 cache-manager@7.2.9 "
+    "express@5.3.0 express-session@1.19.0 passport@0.7.0 @types/express-session@1.19.0 "
+    "express-rate-limit@8.7.6 keyv@6.3.0 keyv5@npm:keyv@5.6.0 cache-manager@8.0.1 "
     "@types/express@5"
 )
 

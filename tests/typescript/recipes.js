@@ -5,8 +5,8 @@ import { after, test } from "node:test";
 import { createCache } from "cache-manager";
 import express from "express";
 import { rateLimit } from "express-rate-limit";
-import Keyv5 from "keyv";
-import Keyv6 from "keyv6";
+import Keyv5 from "keyv5";
+import Keyv6 from "keyv";
 import { Kvorum, rateLimitStore } from "kvorum";
 import { keyvStore } from "./keyv-store.mjs";
 
@@ -90,7 +90,7 @@ for (const [name, Keyv] of Object.entries({ five: Keyv5, six: Keyv6 })) {
 }
 
 test("cache-manager computes a value once for all workers", async () => {
-  const open = () => createCache({ stores: [new Keyv5({ store: keyvStore(kv, "managed") })] });
+  const open = () => createCache({ stores: [new Keyv6({ store: keyvStore(kv, "managed") })] });
   assert.equal(await open().wrap("a", () => "first", HOUR), "first");
   assert.equal(await open().wrap("a", () => "second", HOUR), "first");
 });

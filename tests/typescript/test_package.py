@@ -38,7 +38,7 @@ def commonjs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     # TypeScript 5 ignores the field `exports` with `module: commonjs`.
     run(
         root / "project",
-        "npm install --no-audit esbuild@0.25 jest@30 typescript@5.9 @types/node@26",
+        "npm install --no-audit esbuild@0.28 jest@30 typescript@5.9 @types/node@26",
     )
     return root / "project"
 
@@ -126,7 +126,7 @@ async def test_pnpm_installs_from_git(node: SecuredNode, tmp_path: Path) -> None
     commit = (await asyncio.to_thread(run, checkout, "git rev-parse HEAD")).strip()
     source = source.replace("$URL", checkout.as_uri()).replace("$COMMIT", commit)
     command = command.replace("$source", source).replace('"', "")
-    install = f"npx --yes {command.replace('pnpm', 'pnpm@10', 1)} --store-dir {tmp_path}/store"
+    install = f"npx --yes {command.replace('pnpm', 'pnpm@12', 1)} --store-dir {tmp_path}/store"
     await asyncio.to_thread(run, project, install)
     printed = await asyncio.to_thread(run, project, "node main.mjs", **variables_of(node))
     assert printed == "1 false\n"

@@ -13,14 +13,18 @@ from tests.support.node.secured import SecuredNode
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
-PACKAGES = ("api@1.9", "sdk-trace-node@2.12", "instrumentation-grpc@0.223")
+PACKAGES = ("api@1.10", "sdk-trace@3.2", "context-async-hooks@3.2", "instrumentation-grpc@0.303")
 
 PROGRAM = """
-const sdk = require("@opentelemetry/sdk-trace-node"), exporter = new sdk.InMemorySpanExporter();
-new sdk.NodeTracerProvider({ spanProcessors: [new sdk.SimpleSpanProcessor(exporter)] }).register();
+const { context, trace } = require("@opentelemetry/api");
+const { AsyncLocalStorageContextManager } = require("@opentelemetry/context-async-hooks");
+const sdk = require("@opentelemetry/sdk-trace"), exporter = new sdk.InMemorySpanExporter();
+const spanProcessors = [new sdk.SimpleSpanProcessor({ exporter })];
+trace.setGlobalTracerProvider(new sdk.TracerProvider({ spanProcessors }));
+context.setGlobalContextManager(new AsyncLocalStorageContextManager().enable());
 new (require("@opentelemetry/instrumentation-grpc").GrpcInstrumentation)();
 const { Counter, Kvorum, RateLimiter } = require("kvorum");
-const tracer = require("@opentelemetry/api").trace.getTracer("shop"), kv = Kvorum.open();
+const tracer = trace.getTracer("shop"), kv = Kvorum.open();
 
 const request = (name) => tracer.startActiveSpan(name, async (span) => {
   await kv.put(`secret:${name}`, "text");
