@@ -79,6 +79,11 @@ for (const [name, Keyv] of Object.entries({ five: Keyv5, six: Keyv6 })) {
     await keyv.set("a", 1, HOUR + 0.5);
     assert.equal(Math.round((await ttl()) / HOUR), 1);
     await keyv.set("a", 1, 0);
+    // For Keyv 5, a TTL of 0 means that the key does not expire. Keyv 6 deletes the key instead.
+    if (Keyv === Keyv6) {
+      assert.equal(await worker.get("a"), undefined);
+      await keyv.set("a", 1);
+    }
     assert.equal(await ttl(), undefined);
     assert.deepEqual(await keyv.get(["a", "b"]), [1, undefined]);
     assert.deepEqual([await keyv.has("a"), await keyv.has("b")], [true, false]);
