@@ -113,11 +113,7 @@ def slowapi_visit(target: str) -> Visit:
 
 
 def limits_visit(target: str) -> Visit:
-    # limits 3 has no sliding window counter.
-    strategy = strategies.STRATEGIES.get(
-        "sliding-window-counter", strategies.FixedWindowRateLimiter
-    )
-    limiter = strategy(AsyncKvorumStorage(target))
+    limiter = strategies.SlidingWindowCounterRateLimiter(AsyncKvorumStorage(target))
 
     async def visit() -> None:
         assert await limiter.hit(parse(RATE))

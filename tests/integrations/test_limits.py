@@ -41,7 +41,7 @@ pytestmark = pytest.mark.slow
 target = targets.target
 
 NAMES = sorted(strategies.STRATEGIES.keys() - {"fixed-window-elastic-expiry"})
-"""limits 3 has no sliding window counter."""
+"""limits 4 has a further strategy, which kvorum refuses."""
 STRATEGIES = [strategies.STRATEGIES[name] for name in NAMES]
 ASYNC_STRATEGIES = [aio.STRATEGIES[name] for name in NAMES]
 FIVE = parse("5 per year")
