@@ -19,6 +19,7 @@ import kvorum
 from kvorum._programs.local_cluster.cluster import LocalCluster
 from kvorum._programs.local_cluster.processes import free_ports
 from kvorum._transport.cluster import blocking_sessions
+from tests.support.client.backends import backend_of, has_blocking_session
 from tests.support.client.fake_server import FakeNode
 from tests.support.command_line import Store
 from tests.support.command_line import kvorum as run
@@ -142,6 +143,7 @@ async def test_blocking_sessions(monkeypatch: pytest.MonkeyPatch, value: str, st
         with kvorum.open_sync(fake.address, timeout=DEADLINE_SECONDS) as kv:
             for number in range(10):
                 await asyncio.to_thread(kv.put, "a", number)
+            assert has_blocking_session(backend_of(kv)) == (streams == 2)
             await eventually(lambda: fake.open_streams == streams)
 
 

@@ -350,6 +350,7 @@ async def test_a_variable_turns_the_sessions_off(
     with kvorum.open_sync(target_of(nodes[0]), timeout=60) as kv:
         for number in range(10):
             await asyncio.to_thread(kv.put, "a", number)
+        assert has_blocking_session(backend_of(kv)) == (streams == 2)
         await eventually(lambda: nodes[0].open_streams == streams)
 
 
