@@ -24,6 +24,7 @@ from kvorum._base.protocol.namespaces import MAP_REQUESTS
 from kvorum._base.protocol.operations import is_renewal
 from kvorum._base.protocol.partitions import partition_of_call
 from kvorum._base.protocol.status import from_status, to_status
+from kvorum._base.task_groups import gather_or_cancel
 from kvorum._transport.session.outbox import timeout_ms
 from kvorum.errors import InvalidArgument, KvorumError, OutcomeUnknown, Overloaded, ShuttingDown
 from kvorum_node.budget import RETRY_DELAY_MS, SMALL_BYTES, Reservation
@@ -227,7 +228,7 @@ class UnaryCalls:
                 if errors:
                     return
 
-        await asyncio.gather(*(work() for _ in range(_PARALLEL_PARTITIONS)))
+        await gather_or_cancel(work() for _ in range(_PARALLEL_PARTITIONS))
         if errors:  # "not applied" would invite a retry while another request may be under way
             raise min(errors, key=lambda error: error.retryable)
 
