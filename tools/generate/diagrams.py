@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 DIAGRAMS: Final = Path(__file__).resolve().parents[2] / "docs/architecture/diagrams"
-MERMAID: Final = "mermaid@11"
+MERMAID: Final = "mermaid@13"
 
 # An image cannot use the styles of its page, so it gets its size and a background for dark themes.
 DRAW: Final = """async source => {
@@ -22,7 +22,7 @@ DRAW: Final = """async source => {
     const picture = document.querySelector("svg");
     picture.setAttribute("width", picture.viewBox.baseVal.width);
     picture.setAttribute("height", picture.viewBox.baseVal.height);
-    picture.setAttribute("style", "background: white");
+    Object.assign(picture.style, {background: "white", maxWidth: ""});
     return new XMLSerializer().serializeToString(picture);
 }"""
 

@@ -28,7 +28,7 @@ _CACHE_OPTIONS = [
     "--enable-features=CacheControlNoStoreEnterBackForwardCache:level/restore-unless-cookie-change",
 ]
 
-AXE_VERSION = "4.10.3"
+AXE_VERSION = "4.14.2"
 AXE_SHA512 = (
     "Xm7bpRXnDSX2YE2YFfBk2FnF0ep6tmG7xPh8iHee8MIcrgq762Nkce856dYtJYLkuIoYZvGfTs/PbZhideTcEg=="
 )
