@@ -16,7 +16,7 @@ from kvorum._calls.namespaces import Namespaces
 from kvorum._calls.preparation import prepare_patterns
 from kvorum._calls.target import Cluster, Directory, Memory, Target, parse_target, split_namespace
 from kvorum._transport.backend import RootBackend
-from kvorum._transport.breaker_backend import GuardedBackend
+from kvorum._transport.breaker_backend import BreakerBackend
 from kvorum._transport.circuit_breaker import Peers
 from kvorum._transport.connection import Connection, Opener
 from kvorum._transport.namespace import NamespaceBackend
@@ -138,7 +138,7 @@ def _opener(
             from kvorum._transport.cluster.backend import ClusterBackend  # noqa: PLC0415 - slow
 
             cluster = ClusterBackend(place.addresses, Security.of(tls, token))
-            return cluster if breakers is None else GuardedBackend(cluster, timeout, breakers)
+            return cluster if breakers is None else BreakerBackend(cluster, timeout, breakers)
         from kvorum._transport.embedded.opening import open_embedded  # noqa: PLC0415 - slow
 
         return await open_embedded(

@@ -36,7 +36,7 @@ _FULL_WAIT: Final = 0.9
 """The share of the store's timeout that counts as all of it. A pattern passes on what is left."""
 
 
-class GuardedBackend(RootBackend):
+class BreakerBackend(RootBackend):
     """Passes calls to the backend of a group, unless an earlier call has found an outage."""
 
     def __init__(self, inner: Backend, timeout_seconds: float, peers: Peers | None = None) -> None:
@@ -52,7 +52,7 @@ class GuardedBackend(RootBackend):
 
     async def group(self, info: GroupInfo) -> Backend:
         inner = await cast("RootBackend", self._inner).group(info)
-        return GuardedBackend(inner, self._timeout_seconds, self._peers)
+        return BreakerBackend(inner, self._timeout_seconds, self._peers)
 
     async def call(self, call: Call, *, timeout_seconds: float) -> Reply:
         breaker = self._breaker_for(call)

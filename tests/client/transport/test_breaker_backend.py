@@ -12,7 +12,7 @@ import pytest
 from kvorum import DeadlineExceeded
 from kvorum._transport import circuit_breaker
 from kvorum._transport.backend import Backend, Feed, RootBackend
-from kvorum._transport.breaker_backend import GuardedBackend
+from kvorum._transport.breaker_backend import BreakerBackend
 from kvorum._transport.circuit_breaker import PROBE_SECONDS
 from kvorum._transport.pending import is_stale
 from kvorumpb.v1.kv_pb2 import STALE, Call, GetRequest, Reply
@@ -51,8 +51,8 @@ class Group(RootBackend):
 
 
 @pytest.fixture
-async def guarded() -> AsyncIterator[GuardedBackend]:
-    backend = GuardedBackend(Group(asyncio.Event()), TIMEOUT)
+async def guarded() -> AsyncIterator[BreakerBackend]:
+    backend = BreakerBackend(Group(asyncio.Event()), TIMEOUT)
     yield backend
     await backend.close()
 
@@ -65,12 +65,12 @@ async def outcome(backend: Backend, seconds: float = TIMEOUT, call: Call = GET) 
     return "answered"
 
 
-async def test_only_a_full_timeout_opens_it(guarded: GuardedBackend) -> None:
+async def test_only_a_full_timeout_opens_it(guarded: BreakerBackend) -> None:
     outcomes = [await outcome(guarded, seconds) for seconds in (1, 1, TIMEOUT - 0.01, TIMEOUT, 1)]
     assert outcomes == ["waited"] * 3 + ["refused"] * 2
 
 
-async def test_renewals_stale_reads_and_longer_timeouts_pass(guarded: GuardedBackend) -> None:
+async def test_renewals_stale_reads_and_longer_timeouts_pass(guarded: BreakerBackend) -> None:
     renewal, stale = Call(), Call(get=GetRequest(consistency=STALE))
     renewal.txn.transaction.operations.add().renew_lease.SetInParent()
     await outcome(guarded)
@@ -81,14 +81,14 @@ async def test_renewals_stale_reads_and_longer_timeouts_pass(guarded: GuardedBac
 
 async def test_it_closes_for_a_caller_that_never_pauses() -> None:
     has_leader = asyncio.Event()
-    guarded = GuardedBackend(Group(has_leader), TIMEOUT)
+    guarded = BreakerBackend(Group(has_leader), TIMEOUT)
     await outcome(guarded)
     has_leader.set()
     assert "answered" in [await outcome(guarded) for _ in range(10)]
 
 
 async def test_other_groups_are_refused_only_if_they_stay_silent(
-    guarded: GuardedBackend, monkeypatch: pytest.MonkeyPatch
+    guarded: BreakerBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     healthy, silent = [await guarded.group(GroupInfo(id=number)) for number in (2, 3)]
     monkeypatch.setattr(circuit_breaker, "monotonic", lambda: 0)
@@ -98,7 +98,7 @@ async def test_other_groups_are_refused_only_if_they_stay_silent(
     assert (await outcome(healthy), await outcome(silent)) == ("answered", "refused")
 
 
-async def test_a_timeout_in_the_calling_thread_opens_it(guarded: GuardedBackend) -> None:
+async def test_a_timeout_in_the_calling_thread_opens_it(guarded: BreakerBackend) -> None:
     def wait(work: Any) -> Any:
         return asyncio.run_coroutine_threadsafe(work, loop).result()
 
@@ -110,7 +110,7 @@ async def test_a_timeout_in_the_calling_thread_opens_it(guarded: GuardedBackend)
 
 def test_the_registry_keeps_no_backend_alive() -> None:
     group: Any = Group(asyncio.Event())
-    group.outer = GuardedBackend(group, TIMEOUT)
+    group.outer = BreakerBackend(group, TIMEOUT)
     alive = weakref.ref(group)
     del group
     gc.collect()
