@@ -62,6 +62,11 @@ async def check(kv: KV, expected: dict[str, Any]) -> None:
         done = []
         await patterns.Queue(kv, "mails").run(lambda job: done.append(job.value), until_empty=True)
         assert done == ["first", "second"]
+    if "jobs of groups" in expected:
+        chats, done = patterns.Queue(kv, "chats"), []
+        assert await chats.resume("b")
+        await chats.run(lambda job: done.append(job.value), until_empty=True)
+        assert sorted(done, key=lambda value: value[0]) == ["a1", "a2", "a3", "b1"]
 
 
 async def check_features(kv: KV, addresses: list[str]) -> None:

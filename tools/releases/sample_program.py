@@ -41,6 +41,7 @@ HAS_NAMESPACES: Final = hasattr(KV, "namespace")
 """Leases and cron jobs came with the same release."""
 HAS_EVICTION: Final = HAS_NAMESPACES and hasattr(kvorum.NamespaceInfo, "evict")
 HAS_STREAMS: Final = hasattr(patterns, "Stream")
+"""Groups of jobs and debounced jobs came with the same release."""
 
 type Description = dict[str, Any]
 
@@ -89,6 +90,12 @@ async def write_records(kv: KV) -> None:
 
     for number in range(3 if HAS_STREAMS else 0):
         await patterns.Stream(kv, "log", ttl=LONG, max_length=2).append(number)
+    if HAS_STREAMS:
+        chats = patterns.Queue(kv, "chats")
+        for value in ("a1", "a2", "b1", "a3"):
+            await chats.put(value, group=value[0])
+        await chats.pause("b")
+        await chats.debounce("summary", key="summary", delay=LONG)
     if HAS_LOCKS:
         mails = patterns.Queue(kv, "mails")
         await mails.put("fails")
@@ -137,6 +144,8 @@ async def describe_records(kv: KV) -> Description:
         found["lease"] = getattr(await kv.get("service"), "lease", None)
     if HAS_STREAMS:
         found["stream"] = [[one.id, one.value] for one in await patterns.Stream(kv, "log").last(9)]
+        counts = await patterns.Queue(kv, "chats").statistics()
+        found["jobs of groups"] = [counts.waiting, counts.delayed]
     return found
 
 
