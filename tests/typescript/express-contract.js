@@ -248,6 +248,15 @@ test("a response is final while the store saves its session", async (context) =>
   assert.deepEqual([second.status, await second.json()], [200, id]);
 });
 
+for (const invalid of [{ statusCode: undefined }, { statusMessage: "two\nlines" }]) {
+  test(`an invalid ${Object.keys(invalid)} fails only its own request`, async (context) => {
+    const visit = await browserOf(context, { resave: false });
+    await visit((data) => (data.a = 1));
+    await assert.rejects(visit((_, { res }) => Object.assign(res, invalid).end()));
+    await visit((data) => assert.equal(data.a, 1));
+  });
+}
+
 for (const resave of [true, false]) {
   test(`resave ${resave}: a save after the end of the response is stored`, async (context) => {
     const visit = await browserOf(context, { resave });

@@ -34,6 +34,8 @@ export function holdResponse(response: ServerResponse, hold: (release: Release) 
       } catch (error) {
         // The caller of `end` has returned, so only the connection can report the error.
         process.emitWarning(`a response was not sent: ${error}`);
+        // express-session ends the response again after its save, where nobody catches an error.
+        Object.assign(response, { statusCode: 500, statusMessage: "" });
         response.destroy();
       }
     });
