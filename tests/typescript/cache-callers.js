@@ -6,6 +6,7 @@ import { mock } from "node:test";
 import timers from "node:timers";
 import { setImmediate, setTimeout as sleep } from "node:timers/promises";
 import { pathToFileURL } from "node:url";
+import { runInNewContext } from "node:vm";
 
 const [module, target, scenario] = process.argv.slice(2);
 if (scenario === "deletion") {
@@ -310,6 +311,15 @@ const SCENARIOS = {
     const users = [1, 2, 3].map(() => cache.getOrCompute("user", [], () => sleep(5, new User())));
     for (const user of await Promise.all(users)) assert.ok(user instanceof User);
     assert.equal(await cache.get("user"), undefined);
+    class Rows extends Array {}
+    for (const value of [{ users: [new User()] }, Rows.of(1)]) {
+      await cache.getOrCompute("nested", [], () => value);
+      assert.equal(await cache.get("nested"), undefined);
+    }
+    // In Jest, the result of `fetch` comes from another context.
+    const fetched = runInNewContext("({ rows: [{ at: new Date(5) }] })");
+    await cache.getOrCompute("fetched", [], () => ({ fetched }));
+    assert.deepEqual(await other.get("fetched"), { fetched: { rows: [{ at: new Date(5) }] } });
   },
 
   /** The reads never end, and each request is aborted before it could time out. */

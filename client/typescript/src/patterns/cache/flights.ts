@@ -8,10 +8,9 @@
 // has left, and nothing in the error shows this. A waiting caller therefore gets only the second
 // error that it sees, so a failing query runs twice. An error of the store is shared at once.
 import { AsyncResource } from "node:async_hooks";
-import { isDeepStrictEqual } from "node:util";
 import { clearTimeout, setImmediate, setTimeout } from "../../base/timers.js";
 import { Inputs } from "./inputs.js";
-import { decodeValue, type Encoded, encodeValue } from "./values.js";
+import { decodeValue, type Encoded, encodeValue, isExact } from "./values.js";
 
 /**
  * Callers that seem to have left get their attempts one after another. An open circuit breaker
@@ -115,8 +114,7 @@ export class Flights {
           const validAt = moment();
           const value = await flight.inputs.collect(compute);
           const encoded = encodeValue(value);
-          const isExact = isDeepStrictEqual(decodeValue(encoded), value);
-          return { value, encoded: isExact ? encoded : undefined, validAt };
+          return { value, encoded: isExact(encoded, value) ? encoded : undefined, validAt };
         } catch (error) {
           flight.failure = failure;
           throw error;

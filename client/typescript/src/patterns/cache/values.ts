@@ -1,5 +1,6 @@
 // The value of a cache entry: plain JSON, which every client can read, and then a line of notes.
 // The notes have the shape of the parts that JSON lacks, such as the dates in the rows of a query.
+import { isDeepStrictEqual } from "node:util";
 import { fromJson, toJson, typeOf } from "../../base/json.js";
 
 export type Encoded = { data: Buffer; notes: Buffer };
@@ -26,6 +27,22 @@ export function encodeValue(value: unknown): Encoded {
 
 export function decodeValue<T>({ data, notes }: Encoded): T {
   return restore(fromJson(data), notes.length ? fromJson<{ js?: Shape }>(notes).js : null);
+}
+
+/** Whether a hit would equal the value. */
+export function isExact(encoded: Encoded, value: unknown): boolean {
+  const hit = decodeValue(encoded);
+  return isDeepStrictEqual(hit, value, { skipPrototype: true }) && hasSameClasses(hit, value);
+}
+
+/** Compares names, because Jest gives a program another `Object` and `Array` than `fetch` uses. */
+function hasSameClasses(hit: any, value: any): boolean {
+  if (typeof hit !== "object" || !hit || Buffer.isBuffer(hit)) return true;
+  const classOf = (one: object) => Object.getPrototypeOf(one)?.constructor?.name;
+  return (
+    classOf(hit) === classOf(value) &&
+    Object.keys(hit).every((name) => hasSameClasses(hit[name], value[name]))
+  );
 }
 
 /** What has no shape stays as it is, so that `toJson` converts or refuses it. */
