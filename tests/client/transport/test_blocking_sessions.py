@@ -28,7 +28,7 @@ from kvorum._transport.cluster import advice, blocking_sessions, blocking_timer
 from kvorum._transport.cluster.blocking_channels import BlockingChannels
 from kvorum._transport.cluster.blocking_timer import BlockingTimer
 from kvorumpb.v1.kv_pb2 import Leadership, SessionResponse
-from tests.support.client.backends import backend_of, has_blocking_session
+from tests.support.client.backends import backend_of, has_blocking_session, leader_session
 from tests.support.client.fake_server import FakeNode, Nodes, first, silent, succeed, target_of
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.programs import run_program
@@ -266,6 +266,18 @@ async def test_scripts_and_rare_requests_open_no_connection(nodes: Nodes, clock:
         for pause in (10, 0.01, 0.01) * 5:
             clock.now += pause
             await asyncio.to_thread(kv.put, "a", 1)
+            assert not has_blocking_session(backend_of(kv))
+
+
+async def test_a_relayed_store_opens_no_connection(nodes: Nodes) -> None:
+    """A load balancer could pass it to another node, whose silence nothing would report."""
+    n1, n2, _ = nodes
+    await n2.stop()
+    n1.lead(term=2, address=n2.address)  # The client cannot use this address.
+    with kvorum.open_sync(target_of(n1), timeout=60) as kv:
+        for _ in range(5):
+            await asyncio.to_thread(kv.put, "a", 1)
+            assert leader_session(kv).member == n1.name
             assert not has_blocking_session(backend_of(kv))
 
 

@@ -14,6 +14,8 @@ Rules:
   Other calls go through the event loop. No call waits for this connection to be established.
 - The session of the event loop stays open. It reports new leaders and members while no thread
   reads, and a blocking session ends with it.
+- A relayed route has no blocking session. A load balancer could pass it to another node, and the
+  session of the event loop would not show that this node has failed.
 - A write gets its number from the window of the event loop (window.py), so that the later writes of
   the store carry the fence against it. It needs a moment without other unanswered writes.
 - After a call without a final answer, the session is never used again, unless the node was only
@@ -119,7 +121,9 @@ class BlockingSessions:
             way = self._followers.advised_session()  # If there is none, the event loop opens it.
         else:
             way = self._search.leader
-        if way is None or timeout_seconds < MIN_TIMEOUT_SECONDS or not caller_may_block():
+        if way is None or way.member:
+            return DECLINED
+        if timeout_seconds < MIN_TIMEOUT_SECONDS or not caller_may_block():
             return DECLINED
         session = self._session_for(way)
         if session is None or exceeds(call, limits.MAX_BATCH_BYTES // 2):
