@@ -320,6 +320,12 @@ const SCENARIOS = {
     const fetched = runInNewContext("({ rows: [{ at: new Date(5) }] })");
     await cache.getOrCompute("fetched", [], () => ({ fetched }));
     assert.deepEqual(await other.get("fetched"), { fetched: { rows: [{ at: new Date(5) }] } });
+    // The fake timers of Jest and Vitest replace the class, but a fixture keeps its real date.
+    const fixture = { at: new Date(5) };
+    const clock = mock.property(globalThis, "Date", class ClockDate extends Date {});
+    await cache.getOrCompute("fixture", [], () => fixture);
+    clock.mock.restore();
+    assert.deepEqual(await other.get("fixture"), fixture);
   },
 
   /** The reads never end, and each request is aborted before it could time out. */

@@ -39,6 +39,7 @@ export function isExact(encoded: Encoded, value: unknown): boolean {
 function hasSameClasses(hit: any, value: any): boolean {
   if (typeof hit !== "object" || !hit || Buffer.isBuffer(hit)) return true;
   const classOf = (one: object) => Object.getPrototypeOf(one)?.constructor?.name;
+  if (classOf(value) === "Date") return true; // With fake timers, the hit has a subclass.
   return (
     classOf(hit) === classOf(value) &&
     Object.keys(hit).every((name) => hasSameClasses(hit[name], value[name]))
