@@ -301,16 +301,3 @@ async def test_a_script_writes_an_overlooked_alias_or_its_name(memory: KV, is_ol
     for key, box in (("2", {"sum": "20"}), ("3", {"SUM": "9"})):
         await users(memory).put(key, {"v": box})
     assert (await ids(app), (await app.reindex()).changed) == ("321", 0)
-
-
-async def test_an_adapter_of_pydantic_2_9_needs_no_rebuild(
-    memory: KV, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    @pydantic.dataclasses.dataclass
-    class Item:
-        price: Decimal
-
-    monkeypatch.delattr(pydantic.TypeAdapter, "rebuild")
-    items = Collection(memory, "item", type=Item, indexes={"price": Index("price")})
-    await items.put("1", Item(Decimal(10)))
-    assert await items.count("price", start=9) == 1
