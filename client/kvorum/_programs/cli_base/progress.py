@@ -1,7 +1,7 @@
 """Shows how many records a command has imported, exported or deleted."""
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Final
 
 from rich.progress import (
@@ -77,7 +77,7 @@ def show_progress(
     )
     counter = RecordCounter(display, verb, total_bytes)
     try:
-        with display:
+        with nullcontext() if display.disable else display:  # rich 13 would print an empty line.
             yield counter
     except BaseException:
         is_summary_needed |= counter.records > 0
