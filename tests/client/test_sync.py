@@ -87,7 +87,8 @@ def test_both_return_the_same(waits: type, blocks: type) -> None:
             assert actual.__origin__ is Iterator
             assert actual.__args__ == expected.__args__
         else:
-            assert actual == twins.get(expected, expected), name
+            # Each class has its own type parameters, so only their names are equal.
+            assert repr(actual) == repr(twins.get(expected, expected)), name
 
 
 def test_a_scan_that_is_left_early_ends_its_reading() -> None:

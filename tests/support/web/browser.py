@@ -30,7 +30,7 @@ _CACHE_OPTIONS = [
 
 AXE_VERSION = "4.14.2"
 AXE_SHA512 = (
-    "Xm7bpRXnDSX2YE2YFfBk2FnF0ep6tmG7xPh8iHee8MIcrgq762Nkce856dYtJYLkuIoYZvGfTs/PbZhideTcEg=="
+    "POyDiMUcBlYvKLxbdT37keTrHmXPypL5mdSbI3teL1D0hVD4WyRkz/qSZ8xgS+xnHf10W2cd1Ss6VzMWX7cVWA=="
 )
 
 DESKTOP = {"width": 1280, "height": 800}
