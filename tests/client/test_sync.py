@@ -85,7 +85,7 @@ def test_both_return_the_same(waits: type, blocks: type) -> None:
         twins |= {KV: SyncKV, Sequence[KV]: Sequence[SyncKV]}
         if getattr(expected, "__origin__", None) is AsyncIterator:
             assert actual.__origin__ is Iterator
-            assert actual.__args__ == expected.__args__
+            assert repr(actual.__args__) == repr(expected.__args__)
         else:
             # Each class has its own type parameters, so only their names are equal.
             assert repr(actual) == repr(twins.get(expected, expected)), name
