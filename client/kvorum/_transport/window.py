@@ -18,7 +18,7 @@ from itertools import count
 from typing import Final
 
 from kvorum import limits
-from kvorum._base.platform.primitives import new_lock
+from kvorum._base.platform.primitives import RLock
 
 
 class Window:
@@ -26,7 +26,7 @@ class Window:
 
     def __init__(self, client_id: int) -> None:
         self.client_id: Final = client_id
-        self.outside: Final = new_lock()
+        self.outside: Final = RLock()
         """Another thread holds this lock until its write is settled."""
         self._numbers = count(1)
         """Taking the next number is atomic."""

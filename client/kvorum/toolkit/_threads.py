@@ -25,7 +25,7 @@ from typing import Any, Self, overload
 from weakref import ref
 
 from kvorum._base.platform.greenlets import caller_id, mailbox, starter
-from kvorum._base.platform.primitives import RLock, running_loop
+from kvorum._base.platform.primitives import RLock, call_locked, running_loop
 from kvorum._base.platform.process_stamp import ProcessStamp
 from kvorum._base.threads.caller import run_for, start_in_caller
 from kvorum._base.threads.loop_thread import awaited_by
@@ -257,8 +257,7 @@ class CallingThread:
             answer.cancel()
 
     def _leave(self) -> None:
-        with self._lock:
-            self._has_left = True
+        call_locked(self._lock, setattr, self, "_has_left", True)
         while not self._requested.empty():
             if callable(requested := self._requested.get()):  # Otherwise it is the late result.
                 self._start(requested)

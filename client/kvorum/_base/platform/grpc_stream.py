@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import grpc
 
-from kvorum._base.platform.primitives import new_lock
+from kvorum._base.platform.primitives import RLock
 
 _cygrpc: Final[Any] = sys.modules.get("grpc._cython.cygrpc")
 
@@ -31,7 +31,7 @@ class BlockingChannel:
 
     def __init__(self, channel: grpc.Channel) -> None:
         self.channel: Final = channel
-        self.lock: Final = new_lock()
+        self.lock: Final = RLock()
         self.user: object = None
         """Who has taken the lock last."""
         self.streams = 0

@@ -10,6 +10,8 @@ A wait of this module blocks the whole thread, with all its greenlets.
 from _queue import Empty, SimpleQueue
 from _thread import LockType, RLock
 from asyncio import AbstractEventLoop, get_running_loop
+from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 from kvorum._base.platform.greenlets import active_gevent, original
@@ -18,6 +20,7 @@ __all__ = [
     "Empty",
     "RLock",
     "SimpleQueue",
+    "call_locked",
     "caller_may_block",
     "getaddrinfo",
     "new_lock",
@@ -46,6 +49,24 @@ def new_lock() -> LockType:
     """Like `threading.Lock`."""
     lock: LockType = original("_thread", "allocate_lock")()
     return lock
+
+
+def call_locked[T, *Ts](lock: RLock, function: Callable[[*Ts], T], *arguments: *Ts) -> T:
+    """Call the function within `with lock`, and release the lock after any exception.
+
+    Python 3.14 can run a signal handler after `with` has taken a lock, but before its block begins.
+    An exception of the handler, such as KeyboardInterrupt, then leaves the lock held.
+    """
+    has_begun = False
+    try:
+        with lock:
+            has_begun = True
+            return function(*arguments)
+    except BaseException:
+        if not has_begun:
+            with suppress(RuntimeError):  # This thread has not taken it.
+                lock.release()
+        raise
 
 
 def sleep(seconds: float) -> None:

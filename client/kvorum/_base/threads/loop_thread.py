@@ -13,7 +13,7 @@ from kvorum._base.platform import forks
 from kvorum._base.platform.greenlets import Mailbox, Mutex, caller_id, from_any_thread, mailbox
 from kvorum._base.platform.os_threads import OSThread, new_event_loop
 from kvorum._base.platform.poller import log_unless_spurious
-from kvorum._base.platform.primitives import RLock, running_loop
+from kvorum._base.platform.primitives import RLock, call_locked, running_loop
 from kvorum._base.platform.process_stamp import ProcessStamp
 from kvorum._base.threads.caller import run_for, start_in_caller, waits_at
 from kvorum._base.threads.request import Request
@@ -194,10 +194,12 @@ class LoopThread:
             self.check_caller()
 
     def _schedule(self, request: Request[Any]) -> bool:
-        with self._lock:
-            if not self._stopped:
-                self._loop.call_soon_threadsafe(request.begin, self._loop)
-            return not self._stopped
+        return call_locked(self._lock, self._begin_unless_stopped, request)
+
+    def _begin_unless_stopped(self, request: Request[Any]) -> bool:
+        if not self._stopped:
+            self._loop.call_soon_threadsafe(request.begin, self._loop)
+        return not self._stopped
 
     def _run(self) -> None:
         loop, self._ident = self._loop, get_ident()

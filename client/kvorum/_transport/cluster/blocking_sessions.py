@@ -34,7 +34,7 @@ from kvorum import limits
 from kvorum._base.network.channels import CONNECT_SECONDS
 from kvorum._base.network.cluster_identity import are_replaced
 from kvorum._base.platform.clocks import monotonic
-from kvorum._base.platform.primitives import caller_may_block
+from kvorum._base.platform.primitives import call_locked, caller_may_block
 from kvorum._base.protocol.declined import DECLINED, Declined
 from kvorum._base.protocol.namespaces import DEFAULT_GROUP
 from kvorum._base.protocol.status import from_status
@@ -128,20 +128,25 @@ class BlockingSessions:
         session = self._session_for(way)
         if session is None or exceeds(call, limits.MAX_BATCH_BYTES // 2):
             return DECLINED
+        outcome: Reply | Attempt | Declined
         if not writes:
             outcome = session.call(call, timeout_seconds, writes=False)
         elif window is None or not (sequence := window.next_if_settled()):
             return DECLINED
         else:
-            with window.outside:
+
+            def write() -> Reply | Attempt | Declined:
                 if not window.take_outside(sequence):
                     return DECLINED
                 origin = getattr(call, request).origin
                 origin.client_id = window.client_id
                 origin.sequence, origin.acknowledged = sequence, sequence - 1
-                outcome = session.call(call, timeout_seconds, writes=True)
-                if isinstance(outcome, Attempt) and outcome.state is State.LOST:
-                    return resume(outcome._replace(window=window))
+                first = session.call(call, timeout_seconds, writes=True)
+                if isinstance(first, Attempt) and first.state is State.LOST:
+                    return resume(first._replace(window=window))
+                return first
+
+            outcome = call_locked(window.outside, write)
         return resume(outcome) if isinstance(outcome, Attempt) else outcome
 
     def review(self) -> None:
@@ -325,16 +330,12 @@ class _Session:
 
     def call(self, call: Call, timeout_seconds: float, *, writes: bool) -> Reply | Attempt:
         """Make the first attempt of a call in this thread."""
-        # Unlike `acquire`, `with` releases the lock after any exception of a signal handler.
-        with self.lock:
-            began_at = monotonic()
-            if not self.is_usable:  # Another thread has taken the lock first.
-                return Attempt(began_at)
-            return self._attempt(call, began_at, timeout_seconds, writes=writes)
+        return call_locked(self.lock, self._attempt, call, timeout_seconds, writes)
 
-    def _attempt(
-        self, call: Call, began_at: float, timeout_seconds: float, *, writes: bool
-    ) -> Reply | Attempt:
+    def _attempt(self, call: Call, timeout_seconds: float, writes: bool) -> Reply | Attempt:
+        began_at = monotonic()
+        if not self.is_usable:  # Another thread has taken the lock first.
+            return Attempt(began_at)
         if self._stream is not None:
             self._stream.shared.user = self._user
         self._is_intact = False
