@@ -312,7 +312,12 @@ const SCENARIOS = {
     for (const user of await Promise.all(users)) assert.ok(user instanceof User);
     assert.equal(await cache.get("user"), undefined);
     class Rows extends Array {}
-    for (const value of [{ users: [new User()] }, Rows.of(1)]) {
+    const neo4j = {
+      Date: class {
+        year = 2027;
+      },
+    };
+    for (const value of [{ users: [new User()] }, Rows.of(1), { born: new neo4j.Date() }]) {
       await cache.getOrCompute("nested", [], () => value);
       assert.equal(await cache.get("nested"), undefined);
     }

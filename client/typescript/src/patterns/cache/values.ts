@@ -39,7 +39,8 @@ export function isExact(encoded: Encoded, value: unknown): boolean {
 function hasSameClasses(hit: any, value: any): boolean {
   if (typeof hit !== "object" || !hit || Buffer.isBuffer(hit)) return true;
   const classOf = (one: object) => Object.getPrototypeOf(one)?.constructor?.name;
-  if (classOf(value) === "Date") return true; // With fake timers, the hit has a subclass.
+  // With fake timers, the hit for a date has a subclass. Neo4j has another class with this name.
+  if (classOf(value) === "Date" && typeOf(value) === "Date") return true;
   return (
     classOf(hit) === classOf(value) &&
     Object.keys(hit).every((name) => hasSameClasses(hit[name], value[name]))
