@@ -329,8 +329,11 @@ const SCENARIOS = {
     const fixture = { at: new Date(5) };
     const clock = mock.property(globalThis, "Date", class ClockDate extends Date {});
     await cache.getOrCompute("fixture", [], () => fixture);
+    const frozen = { at: new Date(5) };
     clock.mock.restore();
     assert.deepEqual(await other.get("fixture"), fixture);
+    await cache.getOrCompute("frozen", [], () => frozen);
+    assert.deepEqual(await other.get("frozen"), fixture);
   },
 
   /** The reads never end, and each request is aborted before it could time out. */

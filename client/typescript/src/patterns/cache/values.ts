@@ -39,8 +39,8 @@ export function isExact(encoded: Encoded, value: unknown): boolean {
 function hasSameClasses(hit: any, value: any): boolean {
   if (typeof hit !== "object" || !hit || Buffer.isBuffer(hit)) return true;
   const classOf = (one: object) => Object.getPrototypeOf(one)?.constructor?.name;
-  // With fake timers, the hit for a date has a subclass. Neo4j has another class with this name.
-  if (classOf(value) === "Date" && typeOf(value) === "Date") return true;
+  // With fake timers, the hit or the value has the subclass ClockDate. Neo4j has another Date.
+  if (typeOf(value) === "Date" && ["Date", "ClockDate"].includes(classOf(value))) return true;
   return (
     classOf(hit) === classOf(value) &&
     Object.keys(hit).every((name) => hasSameClasses(hit[name], value[name]))
