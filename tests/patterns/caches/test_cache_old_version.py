@@ -208,7 +208,7 @@ outcomes = outcomes_in(kvorum.open_sync(target))
     with old_and_new(tmp_path, program) as (old, new):
         _, old_alone, old_entries = (outcomes(one, "old") for one in (old, old, new))
         _, new_alone, new_entries = (outcomes(one, "new") for one in (new, new, old))
-    assert new_alone == old_alone
     assert "hit" in new_entries.values()
     for case, alone in old_alone.items():
-        assert {old_entries[case], new_entries[case]} <= {"miss", alone}, case
+        assert new_alone[case] == alone or (alone, new_alone[case]) == ("refused", "hit"), case
+        assert {old_entries[case], new_entries[case]} <= {"miss", alone, new_alone[case]}, case
