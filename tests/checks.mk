@@ -42,11 +42,12 @@ test-newest:
 LOWEST := $(VENV)/lowest
 # These tests depend most on other packages.
 # An old msgpack accepts one of the damaged values, a timestamp with too many nanoseconds.
-# The oldest typer words one error differently.
+# The oldest typer words one error differently. limits 4 clears a sliding window with more calls.
 LOWEST_TESTS := tests/integrations tests/_programs/console/test_app.py tests/_programs/etcd/server/test_json_api.py \
 	$(patsubst %,tests/_programs/cli/%.py,test_app test_certs test_lock data/test_data nodes/test_node_command) \
 	tests/_programs/importer/test_importing.py tests/client/test_codecs.py tests/client/test_package.py \
 	tests/node/process tests/node/observability/test_admin_port.py tests/patterns/queue/test_queue_schedules.py \
+	--deselect 'tests/integrations/test_round_trips.py::test_an_operation_makes_these_calls[sliding_window-clear]' \
 	--deselect tests/client/test_codecs.py::test_a_value_of_another_type_is_a_decode_error_with_its_key \
 	--deselect 'tests/_programs/cli/nodes/test_node_command.py::test_an_invalid_setting_is_explained[unknown-option]'
 
