@@ -165,7 +165,7 @@ async def test_a_crowd_of_large_values_is_served_within_bounds(
             reads = [get(number, keys[number % SERVED]) for number in range(CROWD)]
             assert await first_served(reads) == [True] * SERVED
             page = await other.list("0", limit=3, type="bytes")
-        assert [entry.value == written for entry in page.entries] == [True]  # only one fits
+        assert [entry.value == written for entry in page.entries] == [True] * 3
         assert len(small.latencies) > 10
     print(f"the leader had {peak.rss_bytes / MIB:.0f} MiB")
     assert peak.rss_bytes < MAX_LEADER_BYTES
