@@ -120,9 +120,6 @@ def test_wrong_output_and_failures_are_found(runner: Worker, tmp_path: Path) -> 
 def test_the_conformance_scenarios_of_the_previous_release(tmp_path: Path) -> None:
     """Its main conftest.py is left out, because it uses private names."""
     sources = extract(PREVIOUS, tmp_path, "pyproject.toml", "tests", "tools")
-    for module in (sources / "tests").rglob("*.py"):  # They start servers with a private package.
-        text = module.read_text("utf-8")
-        module.write_text(text.replace("kvorum._tools", "kvorum._programs"), "utf-8")
     selection = "test_scenario and (memory-default-blocking or memory-partitioned-async)"
     options = ("--confcutdir", "tests/conformance", "--basetemp", tmp_path / "stores", "--quiet")
     options += ("--junitxml", report := tmp_path / "report.xml")

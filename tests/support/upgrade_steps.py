@@ -18,5 +18,5 @@ REFUSED: tuple[Step, ...] = ()
 CORRECTED: tuple[Step, ...] = ()
 """These results were incomplete or wrong, so they change without an error."""
 
-ERRORS_OF_SCENARIOS: tuple[str, ...] = ("this call would be no part of the transaction",)
+ERRORS_OF_SCENARIOS: tuple[str, ...] = ()
 """A conformance scenario of the last release may fail only with one of these errors."""
