@@ -42,15 +42,15 @@ def build(directory: Path) -> None:
     subprocess.run(["bash", "-ec", script], cwd=directory, env=variables, timeout=600, check=True)
 
 
-def copy_sources(checkout: Path) -> None:
+def copy_sources(checkout: Path, sources: Path = ROOT) -> None:
     built = shutil.ignore_patterns("node_modules", "dist", "generated")
     for folder in ("proto", PACKAGE):
-        shutil.copytree(ROOT / folder, checkout / folder, ignore=built)
+        shutil.copytree(sources / folder, checkout / folder, ignore=built)
 
 
-def install(project: Path, checkout: Path) -> None:
+def install(project: Path, checkout: Path, sources: Path = ROOT) -> None:
     """Create a project, and install the package as the README says, from a copy of its sources."""
-    copy_sources(checkout)
+    copy_sources(checkout, sources)
     project.mkdir()
     (project / "package.json").write_text('{"type": "module"}')
     [script] = re.findall(r"^    npm ci --prefix.*\n.*\n", README, re.M)
