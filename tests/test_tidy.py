@@ -296,7 +296,8 @@ def test_only_the_transitions_of_a_call_assign_its_state() -> None:
         if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
         if node.attr == "state"
     }
-    assert writers == {"__init__", "follow", "mark_sent", "note", "succeed"}
+    of_a_watch = {"_step"}
+    assert writers == {"__init__", "follow", "mark_sent", "note", "succeed", *of_a_watch}
 
 
 def test_every_exemption_gives_its_reason() -> None:

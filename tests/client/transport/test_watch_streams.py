@@ -31,20 +31,18 @@ from tests.support.node.returning import returning_node
 pytestmark = pytest.mark.usefixtures("clock_without_stalls")
 
 
-@pytest.mark.parametrize("has_batches", [True, False])
 async def test_all_watches_share_a_stream_and_resume_with_few_attempts(
-    has_batches: bool, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(cluster_watches, "BATCH_WATCHES", 3)
     async with WatchingNode("n1") as n1:
         n1.follow(n1, term=1)
-        n1.shares_streams = has_batches
         async with kvorum.open(target_of(n1), timeout=DEADLINE_SECONDS) as kv:
             watches = [kv.watch(since=3) for _ in range(30)]
             await watches[0].begin()
             await asyncio.gather(*(watch.begin() for watch in watches))
             assert (n1.open_streams, n1.open_watches) == (1, 30)
-            assert any(one.HasField("batch") for one in n1.requests) == has_batches
+            assert any(one.HasField("batch") for one in n1.requests)
             n1.watch_script = lambda _: [NoLeader("an election")]
             n1.break_watches()
             await eventually(lambda: len(n1.begins) >= 39)
@@ -117,7 +115,8 @@ async def test_a_watch_whose_first_read_times_out_does_not_block_the_event_loop(
                 beginning = asyncio.create_task(kv.watch().begin())
                 await eventually(lambda: n1.calls)
                 await asyncio.sleep(0.3)
-                watches_of(kv).note_begun()  # another watch extends the timeout
+                # Another watch extends the timeout.
+                watches_of(kv)._context.begun_at = asyncio.get_running_loop().time()
                 with pytest.raises(NoNodeReachable):
                     await beginning
             assert waits.call_count < 10

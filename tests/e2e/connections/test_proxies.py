@@ -156,7 +156,7 @@ async def test_a_target_may_list_members_that_do_not_answer(three_nodes: LocalCl
         ):
             assert list((await admin.survey(timeout=NEVER_SECONDS)).answers) == addresses
             await kv.put("a", 1)
-            assert watches_of(kv).cluster.within_reach() == [follower.address]
+            assert watches_of(kv)._connections.cluster.within_reach() == [follower.address]
 
 
 @pytest.mark.parametrize("silently", [True, False])

@@ -67,8 +67,6 @@ class WatchingNode(FakeNode):
         self.asked: list[int] = []
         self.requests: list[WatchRequest] = []
         """All requests, as they have arrived."""
-        self.shares_streams = True
-        """False for a node of a version without shared streams."""
         self._queues: dict[asyncio.Queue[WatchResponse | None], set[int]] = {}
         """The responses to send on each stream, with the IDs of its watches."""
 
@@ -106,7 +104,7 @@ class WatchingNode(FakeNode):
         listening = asyncio.create_task(self._listen(requests, queue))
         try:
             while (response := await queue.get()) is not None:
-                response.cluster_id, response.shared = self.cluster_id, self.shares_streams
+                response.cluster_id, response.shared = self.cluster_id, True
                 await context.write(response)
         finally:
             listening.cancel()

@@ -19,6 +19,9 @@ Faster ways for the first attempt of a call:
 
 Watches:
 
-    watches.py            the watches of a group, which move between nodes; watch_feed.py has one
+    watches.py            the watches of a group, which move between nodes
+    watch_feed.py         one watch; watch_position.py has its revision
+    watch_transitions.py  the states of a watch, and the table of their transitions
+    watch_context.py      what the watches and their streams share
     watch_stream.py       the stream that watches share; watch_timeouts.py notices a silent node
 """

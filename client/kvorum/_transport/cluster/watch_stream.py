@@ -8,15 +8,15 @@ Rules:
 - A node owes an answer after a request that begins a watch, and after a request for progress. The
   client then leaves it much sooner if it is silent (patience.py), and another node may answer.
 - If another stream of the store sees the node fail, this one asks for progress.
-- The stream ends with its last watch.
+- The stream ends with its last watch. It passes the watches that it cannot continue to `on_lost`.
 """
 
 import asyncio
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import count
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import grpc
 import grpc.aio
@@ -27,8 +27,10 @@ from kvorum._base.network.relaying import ACCEPTS_REDIRECTS, addressed_to
 from kvorum._base.protocol.namespaces import stream_metadata
 from kvorum._base.protocol.status import from_rpc_error
 from kvorum._transport.assembly import Assembly, detached
+from kvorum._transport.cluster.watch_context import WatchContext
 from kvorum._transport.cluster.watch_feed import ClusterFeed, as_failure
 from kvorum._transport.cluster.watch_timeouts import WatchTimeouts
+from kvorum._transport.cluster.watch_transitions import State
 from kvorum._transport.session.stream import check_group
 from kvorum.errors import (
     FutureRevision,
@@ -50,9 +52,6 @@ from kvorumpb.v1.watch_pb2 import (
     WatchUpdate,
 )
 
-if TYPE_CHECKING:
-    from kvorum._transport.cluster.watches import ClusterWatches
-
 SILENT_INTERVALS: Final = 3
 BEGIN_SECONDS: Final = 3.0
 """How long a stream may be silent while a watch begins, if the node answers on other streams, and
@@ -69,19 +68,23 @@ _NOT_WORTH_A_RETRY: Final = frozenset(
 )
 
 type _Call = grpc.aio.StreamStreamCall[Any, WatchResponse]
+type OnLost = Callable[[list[ClusterFeed], Route, KvorumError], None]
 
 
 class WatchStream:
-    """Carries watches from `add` until they end, or until it returns them to `ClusterWatches`."""
+    """Carries watches from `add` until they end, or until its node cannot continue them."""
 
-    def __init__(self, watches: ClusterWatches, route: Route, timeout_seconds: float) -> None:
+    def __init__(
+        self, context: WatchContext, on_lost: OnLost, route: Route, timeout_seconds: float
+    ) -> None:
         self.route: Final = route
         self.has_refused = False
         """True if the node has ended a watch that may continue, and none began or closed since."""
-        self._watches = watches
+        self._context, self._on_lost = context, on_lost
         self._timeout_seconds = timeout_seconds
-        self._ids = count(1)
-        self._feeds: dict[int, ClusterFeed] = {}
+        self._unused_ids = count(1)
+        self._ids: dict[ClusterFeed, int] = {}
+        self._feeds: dict[int, tuple[ClusterFeed, Assembly]] = {}
         self._beginning: set[ClusterFeed] = set()
         self._begun: dict[int, set[ClusterFeed]] = {}
         """The other watches, by their progress interval."""
@@ -90,23 +93,30 @@ class WatchStream:
         self._settled = asyncio.Event()
         self._requests: deque[WatchRequest] = deque()
         self._has_requests = asyncio.Event()
-        self._batch_size = 1
-        """The owner of a shared directory can be a program with a version that knows no batches."""
         self._has_heard = False
-        self._timeouts = WatchTimeouts(watches.cluster, route.address, self._patience_seconds)
-        self._task: asyncio.Task[None] | None = watches.start(self._run())
+        cluster = context.connections.cluster
+        self._timeouts = WatchTimeouts(cluster, route.address, self._patience_seconds)
+        self._task: asyncio.Task[None] | None = context.start(self._run())
+
+    def __contains__(self, feed: ClusterFeed) -> bool:
+        return feed in self._ids
+
+    @property
+    def is_open(self) -> bool:
+        return self._task is not None
 
     def add(self, feed: ClusterFeed) -> None:
         """Begin the watch after its position."""
-        feed.stream, feed.id, feed.assembly = self, next(self._ids), Assembly()
-        self._feeds[feed.id] = feed
+        self._ids[feed] = watch_id = next(self._unused_ids)
+        self._feeds[watch_id] = feed, Assembly()
         if not self._beginning:
             self._timeouts.shorten(self._begin_seconds())
         self._beginning.add(feed)
         request = WatchRequest(begin=feed.request)
-        request.begin.watch_id, request.begin.after_revision = feed.id, feed.position
+        request.begin.watch_id, request.begin.after_revision = watch_id, feed.position.revision
         self._send(request)
         self._timeouts.expect_answer()
+        feed.on_added()
 
     async def wait_for(self, feeds: Iterable[ClusterFeed]) -> None:
         """Wait until each of the watches that were just added has begun or has left the stream."""
@@ -117,28 +127,25 @@ class WatchStream:
     def remove(self, feed: ClusterFeed) -> None:
         """End the watch on the node, which has room for another one then."""
         self.has_refused = False
-        self._send(WatchRequest(end=EndWatch(watch_id=feed.id)))
+        self._send(WatchRequest(end=EndWatch(watch_id=self._ids[feed])))
         self._detach(feed)
 
     def ask(self, feed: ClusterFeed) -> None:
-        """Send the open request for progress of a watch, as soon as the node can answer it."""
-        if feed.wanted is not None and not feed.is_paused and feed not in self._beginning:
+        """Send the open request for progress of a live watch, if there is one."""
+        if feed.wanted is not None:
             self._ask(feed, feed.wanted)
 
     def resume(self, feed: ClusterFeed) -> None:
-        self._send(WatchRequest(resume=ResumeWatch(watch_id=feed.id)))
+        self._send(WatchRequest(resume=ResumeWatch(watch_id=self._ids[feed])))
         self.ask(feed)
 
     def close(self) -> list[ClusterFeed]:
         """End the stream, and return its watches."""
-        feeds = list(self._feeds.values())
-        for feed in feeds:
-            feed.stream = None
-        for collection in (self._feeds, self._beginning, self._begun, self._requests):
+        feeds = list(self._ids)
+        for collection in (self._ids, self._feeds, self._beginning, self._begun, self._requests):
             collection.clear()
         self._settled.set()
         self._timeouts.close()
-        self._watches.forget_stream(self)
         task, self._task = self._task, None
         if task is not None and task is not asyncio.current_task():
             task.cancel()
@@ -147,12 +154,12 @@ class WatchStream:
     # Requests.
 
     def _ask(self, feed: ClusterFeed, revision: int) -> None:
-        self._send(WatchRequest(progress=RequestProgress(watch_id=feed.id, revision=revision)))
+        progress = RequestProgress(watch_id=self._ids[feed], revision=revision)
+        self._send(WatchRequest(progress=progress))
         self._timeouts.expect_answer()
 
     def _check_node(self) -> None:
-        feeds = (feed for same in self._begun.values() for feed in same if not feed.is_paused)
-        if (feed := next(feeds, None)) is not None:
+        if feed := next((feed for feed in self._ids if feed.state is State.LIVE), None):
             self._ask(feed, 0)
 
     def _send(self, request: WatchRequest) -> None:
@@ -168,7 +175,8 @@ class WatchStream:
                 while not requests:
                     self._has_requests.clear()
                     await self._has_requests.wait()
-                batch = [requests.popleft() for _ in range(min(len(requests), self._batch_size))]
+                size = min(len(requests), limits.MAX_WATCH_UPDATES)
+                batch = [requests.popleft() for _ in range(size)]
                 request = (
                     WatchRequest(batch=WatchRequests(requests=batch)) if batch[1:] else batch[0]
                 )
@@ -186,22 +194,23 @@ class WatchStream:
             for feed in self.close():
                 feed.fail(failure)
         else:
-            self._watches.retry(self.close(), self.route, failure)
+            self._on_lost(self.close(), self.route, failure)
 
     async def _follow(self) -> KvorumError:
         """Pass on the updates from the node. Returns why the node cannot continue.
 
         Raises errors that another node would return as well.
         """
-        watches, (address, member) = self._watches, self.route
-        metadata = (ACCEPTS_REDIRECTS, *addressed_to(member), *stream_metadata(watches.group))
-        call = watches.channels.to(address).stream_stream(
+        context, (address, member) = self._context, self.route
+        channels = context.connections.watches
+        metadata = (ACCEPTS_REDIRECTS, *addressed_to(member), *stream_metadata(context.group))
+        call = channels.to(address).stream_stream(
             _METHOD,
             request_serializer=WatchRequest.SerializeToString,
             response_deserializer=WatchResponse.FromString,
         )(metadata=metadata)
-        writing = watches.start(self._write(call))
-        endpoint = watches.cluster.endpoints[address]
+        writing = context.start(self._write(call))
+        endpoint = context.connections.cluster.endpoints[address]
         endpoint.on_failure.add(self._check_node)
         try:
             while self._feeds:
@@ -212,9 +221,9 @@ class WatchStream:
                 del response  # an idle stream must not keep its last message
             return Unavailable(f"{address} ended the stream")
         except TimeoutError:
-            watches.channels.forget(address)  # a load balancer may have a better node
+            channels.forget(address)  # a load balancer may have a better node
             endpoint.note_failure()
-            watches.silences += 1
+            context.silences += 1
             return Unavailable(f"{address} was silent for {self._timeouts.waited_seconds:.1f} s")
         except grpc.aio.AioRpcError as error:
             error.__traceback__ = None  # its frames refer to the call (_base/platform/forks.py)
@@ -241,54 +250,52 @@ class WatchStream:
         if not self._has_heard:
             self._check_origin(response)
             self._has_heard = True
-            self._batch_size = limits.MAX_WATCH_UPDATES if response.shared else 1
         self._timeouts.note_answer()
         feeds = self._feeds
         for update in response.updates:
-            if (feed := feeds.get(update.watch_id)) is not None:
+            if (carried := feeds.get(update.watch_id)) is not None:
+                feed, assembly = carried
                 try:
-                    self._pass_on(update, feed)
+                    self._pass_on(update, feed, assembly)
                 except KvorumError as error:
                     self._on_ended(feed, error.with_traceback(None))
             if others := update.also_watch_ids:
                 changes = update.changes
                 for other in others:
-                    if (feed := feeds.get(other)) is not None:
-                        feed.on_changes(changes)
+                    if (carried := feeds.get(other)) is not None:
+                        carried[0].on_changes(changes)
         for report in response.reports:
             self._report(report)
 
     def _check_origin(self, first: WatchResponse) -> None:
         """Raise an error unless the stream comes from the cluster and the group of the watches."""
-        watches, address = self._watches, self.route.address
-        watches.identity.check(address, first.cluster_id, first.directories, first.member_count)
-        check_group(address, watches.group, first.group)
+        identity, address = self._context.connections.identity, self.route.address
+        identity.check(address, first.cluster_id, first.directories, first.member_count)
+        check_group(address, self._context.group, first.group)
 
-    def _pass_on(self, update: WatchUpdate, feed: ClusterFeed) -> None:
+    def _pass_on(self, update: WatchUpdate, feed: ClusterFeed, assembly: Assembly) -> None:
         """Raises the error with which the watch has ended."""
-        match heard := feed.assembly.add(update):
+        match heard := assembly.add(update):
             case Changes():
                 feed.on_changes(heard)
             case int():
                 self._settle(feed)
                 self._begun.setdefault(feed.interval_ms, set()).add(feed)
                 self.has_refused = False
-                self._watches.note_begun()
+                self._context.begun_at = self._context.loop.time()
                 feed.on_begun(update.begun)
-                if feed.stream is self:
-                    self.ask(feed)
             case None:
                 if update.HasField("paused"):
                     feed.on_paused()
             case _:
-                self._watches.silences = 0
+                self._context.silences = 0
                 feed.on_progress(detached(heard))
 
     def _report(self, report: SharedProgress) -> None:
-        self._watches.silences = 0
+        self._context.silences = 0
         progress, behind = detached(report.progress), set(report.except_watch_ids)
         for feed in self._begun.get(report.progress_interval_ms, ()):
-            if feed.id not in behind:
+            if self._ids[feed] not in behind:
                 feed.on_progress(progress)
 
     def _on_ended(self, feed: ClusterFeed, error: KvorumError) -> None:
@@ -297,7 +304,7 @@ class WatchStream:
         self._detach(feed)
         if error.retryable or isinstance(error, FutureRevision):
             self.has_refused = True
-            self._watches.retry([feed], self.route, error)
+            self._on_lost([feed], self.route, error)
         else:
             feed.fail(error)
 
@@ -309,8 +316,7 @@ class WatchStream:
             self._settled.set()
 
     def _detach(self, feed: ClusterFeed) -> None:
-        feed.stream = None
-        del self._feeds[feed.id]
+        del self._feeds[self._ids.pop(feed)]
         self._settle(feed)
         if (same := self._begun.get(feed.interval_ms)) is not None:
             same.discard(feed)
@@ -327,8 +333,11 @@ class WatchStream:
         return SILENT_INTERVALS * min(self._begun) / 1000
 
     def _begin_seconds(self) -> float:
-        return max(BEGIN_SECONDS, self._watches.patience.seconds(self._timeout_seconds))
+        return max(BEGIN_SECONDS, self._call_seconds())
 
     def _patience_seconds(self) -> float:
-        seconds = self._watches.patience.seconds(self._timeout_seconds)
-        return seconds * (1 << min(self._watches.silences, 10))
+        return self._call_seconds() * (1 << min(self._context.silences, 10))
+
+    def _call_seconds(self) -> float:
+        """How long a call would wait for a silent node."""
+        return self._context.connections.patience.seconds(self._timeout_seconds)
