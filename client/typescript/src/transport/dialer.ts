@@ -1,7 +1,8 @@
 // Creates gRPC clients with the TLS settings and the token of a connection, and tests addresses.
+import { X509Certificate } from "node:crypto";
 import { readFileSync } from "node:fs";
 import { connect, isIP, type Socket } from "node:net";
-import { checkServerIdentity, connect as connectWithTls } from "node:tls";
+import { checkServerIdentity, connect as connectWithTls, createSecureContext } from "node:tls";
 import { type ChannelCredentials, Client, credentials, Metadata } from "@grpc/grpc-js";
 import { Sockets } from "./abortable.js";
 import type { ConnectionOptions } from "./options.js";
@@ -31,6 +32,7 @@ export class Dialer {
   /** The sockets of the tests that are in progress. */
   private readonly sockets = new Set<Socket>();
   private readonly clients = new Map<Client, Sockets>();
+  private tls: ConnectionOptions["tls"];
   private advice = "";
   private nextTlsTestAt = 0;
 
@@ -38,6 +40,7 @@ export class Dialer {
     if ((options.token || options.tokenFile) && !options.tls) {
       throw new Error("a token needs TLS, because others could read it");
     }
+    this.tls = options.tls;
   }
 
   /** Returns the present token, which is empty if there is none. */
@@ -48,7 +51,7 @@ export class Dialer {
 
   /** The client connects at its first call. */
   dial(address: string): Client {
-    const { tls, serverName } = this.options;
+    const [tls, { serverName }] = [this.presentTls(), this.options];
     if (!tls) return this.create(address, credentials.createInsecure());
     const target = this.withPeerPort(address);
     const host = endpointOf(target)?.host ?? "";
@@ -103,6 +106,19 @@ export class Dialer {
     for (const client of this.clients.keys()) this.hangUp(client);
   }
 
+  /** Reads the files again. While they are being replaced, it returns their last contents. */
+  private presentTls(): ConnectionOptions["tls"] {
+    try {
+      const tls = this.tls && this.options.readTls?.();
+      if (tls) {
+        createSecureContext(tls); // It throws if the key does not belong to the certificate.
+        if (tls.ca) new X509Certificate(tls.ca);
+        this.tls = tls;
+      }
+    } catch {}
+    return this.tls;
+  }
+
   private create(address: string, security: ChannelCredentials, naming = {}): Client {
     const sockets = new Sockets();
     const [target, options] = endpointOf(address) ? sockets.targetOf(address) : [address];
@@ -117,7 +133,7 @@ export class Dialer {
   }
 
   private async findTlsProblem(endpoint: { host: string; port: number }): Promise<string | false> {
-    const { tls, serverName } = this.options;
+    const [tls, { serverName }] = [this.presentTls(), this.options];
     const target = { ...endpoint, ALPNProtocols: ["h2"] };
     if (!tls) {
       // No data is sent, so the certificate does not matter.

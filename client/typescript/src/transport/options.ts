@@ -39,7 +39,11 @@ const OPTIONS = options({
   circuitBreaker: boolean,
 });
 export type Options = OptionsOf<typeof OPTIONS>;
-export type ConnectionOptions = Options & { addresses: string[] };
+export type ConnectionOptions = Options & {
+  addresses: string[];
+  /** Reads `tls` again, if it comes from files. */
+  readTls?: () => Options["tls"];
+};
 
 const DEFAULT_PORT = 7100;
 const ADDRESS = /^(\w[\w.-]*|\[[^\]]+\])(:\d+)?$/;
@@ -55,6 +59,7 @@ export function complete(given?: Options, env = process.env): ConnectionOptions 
   if (namespace && options.namespace && namespace !== options.namespace) {
     throw new Error(`the target names the namespace "${namespace}", not "${options.namespace}"`);
   }
+  const variables = { ...env };
   const hasToken = options.token || options.tokenFile;
   return {
     ...options,
@@ -62,6 +67,7 @@ export function complete(given?: Options, env = process.env): ConnectionOptions 
     addresses,
     namespace: namespace || options.namespace,
     tls: options.tls ?? tlsOf(env),
+    readTls: options.tls ? undefined : () => tlsOf(variables),
     serverName: options.serverName ?? env.KVORUM_TLS_SERVER_NAME,
   };
 }
@@ -80,7 +86,7 @@ function parseTarget(target?: string) {
   return { addresses, namespace };
 }
 
-function tlsOf(env: NodeJS.ProcessEnv): ConnectionOptions["tls"] {
+function tlsOf(env: NodeJS.ProcessEnv): Options["tls"] {
   const mode = env.KVORUM_TLS?.trim().toLowerCase() ?? "";
   if (["0", "false", "no", "off", "optional"].includes(mode)) return undefined;
   if (!["", "1", "true", "yes", "on", "required"].includes(mode)) {
