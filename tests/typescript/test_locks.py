@@ -46,9 +46,11 @@ async def test_callers_are_served_in_order(
             for caller in (theirs, ours, theirs, theirs, ours):
                 callers.append(asyncio.create_task(caller()))
                 await until_waiting(lock, len(callers))
-            assert await ts("new Lock(kv, '{a}:7', {waitMs: 0}).acquire()") is None
+            assert await ts("new Lock(kv, '{a}:7', {waitMs: 0}).tryAcquire()") is None
             with pytest.raises(Thrown, match="LOCK_TIMEOUT"):
                 await ts("new Lock(kv, '{a}:7', {waitMs: 50}).run(() => 1)")
+            with pytest.raises(Thrown, match=r"LOCK_TIMEOUT.*tryAcquire"):
+                await ts("new Lock(kv, '{a}:7', {waitMs: 0}).acquire()")
             with pytest.raises(Thrown, match="AbortError"):
                 await ts("new Lock(kv, '{a}:7').acquire({signal: AbortSignal.timeout(50)})")
             await until_waiting(lock, len(callers))
@@ -64,7 +66,7 @@ async def test_a_name_without_a_hash_tag_is_the_same_lock(example: Path, node: S
         for name in ("invoice:7", "é%", "a{", "b"):
             async with Lock(kv, name) as held:
                 before = held.fencing_token
-                assert await ts("new Lock(kv, name, {waitMs: 0}).acquire()", name=name) is None
+                assert await ts("new Lock(kv, name, {waitMs: 0}).tryAcquire()", name=name) is None
                 assert await kv.partition(name).revision() == before, "a refusal writes nothing"
                 taking = "(globalThis.held = await new Lock(kv, name).acquire()).fencingToken"
                 waiter = asyncio.create_task(ts(taking, name=name))

@@ -94,23 +94,29 @@ export class Lock {
   async run<T>(work: (held: Held) => T, ...rest: Rest<OptionsOf<typeof ACQUIRE>>) {
     callable(work);
     const held = await this.acquire(...rest);
-    const what = `the lock ${JSON.stringify(this.name)}`;
-    if (!held)
-      throw clientError("LOCK_TIMEOUT", `${what} was not free in ${this.options.waitMs} ms`);
     let isReleased: Promise<boolean> | undefined;
     const release = () => (isReleased ??= held.release());
     const given = { ...held, release, [Symbol.asyncDispose]: async () => void (await release()) };
     const [outcome] = await Promise.allSettled([runWork(this.id, given, work)]);
     const cause = outcome.status === "rejected" ? outcome.reason : undefined;
     if (!(await release())) {
-      throw Object.assign(clientError("LOCK_LOST", `${what} was lost during its work`), { cause });
+      const message = `the lock ${JSON.stringify(this.name)} was lost during its work`;
+      throw Object.assign(clientError("LOCK_LOST", message), { cause });
     }
     if (outcome.status === "rejected") throw cause;
     return outcome.value;
   }
 
-  /** Returns undefined if the lock is not free within `waitMs`. Otherwise, release it later. */
-  async acquire(...rest: Rest<OptionsOf<typeof ACQUIRE>>): Promise<Held | undefined> {
+  /** Returns the lock, to be released later. Throws with the reason LOCK_TIMEOUT after `waitMs`. */
+  async acquire(...rest: Rest<OptionsOf<typeof ACQUIRE>>): Promise<Held> {
+    const held = await this.tryAcquire(...rest);
+    if (held) return held;
+    const problem = `the lock ${JSON.stringify(this.name)} was not free in ${this.options.waitMs} ms`;
+    throw clientError("LOCK_TIMEOUT", `${problem} (tryAcquire returns undefined instead)`);
+  }
+
+  /** Like `acquire`, but returns undefined after `waitMs`. Test the result before you use it. */
+  async tryAcquire(...rest: Rest<OptionsOf<typeof ACQUIRE>>): Promise<Held | undefined> {
     const { signal } = ACQUIRE(...rest);
     const {
       ttlMs = DEFAULT_TTL_MS,
