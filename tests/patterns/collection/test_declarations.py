@@ -331,9 +331,9 @@ async def test_an_update_tells_nested_fields_from_flat_keys(memory: KV) -> None:
     app = Collection(memory, "user", indexes={one: Index(one) for one in ("a.b", "os.name")})
     await app.put("1", {"os.name": "bsd", "a": [{}]})
     await app.put("2", {"a": None, "c": {"d": 1, "e": 1}})
-    await users(memory).update("2", {"a.b": 1, "os.name": "mac", "c.e": 2, "x.org": 3})
+    await users(memory).update("2", {"a.b": 1, "os.name": "mac", "c.e": 2})
     nested = {"a": {"b": 1}, "c": {"d": 1, "e": 2}}
-    assert (await app.get("2")).value == nested | {"os.name": "mac", "x.org": 3}
+    assert (await app.get("2")).value == nested | {"os.name": "mac"}
     with pytest.raises(InvalidArgument, match="not an object"):
         await app.update("1", {"a.b": 1})
     await app.put("first", {"a": {"b": 5}, "a.b": 0})
@@ -347,14 +347,18 @@ async def test_an_update_tells_nested_fields_from_flat_keys(memory: KV) -> None:
     ("other", "old", "name"),
     [
         ({}, {}, "os.name"),
-        ({"os.name": "bsd", "os": {}}, {}, "os.name"),
         ({"os": {"name": "bsd"}}, {}, "os.path"),
+        ({}, {"os": {}}, "os.kernel.version"),
     ],
 )
-async def test_an_update_sets_a_flat_key_if_nothing_shows_a_nested_field(
+async def test_an_update_does_not_guess_the_form_of_a_name_with_a_dot(
     memory: KV, other: Any, old: Any, name: str
 ) -> None:
     await (app := users(memory, Index("os.name"))).put("1", other)
     await app.put("2", old)
-    await app.update("2", {name: "x"})
-    assert (await app.get("2")).value == old | {name: "x"}
+    with pytest.raises(InvalidArgument, match=rf"update\(id, \{{'os': .* old \| \{{'{name}'"):
+        await app.update("2", {name: "x"})
+    assert (await app.get("2")).value == old
+    await app.update("2", lambda old: old | {name: "x"})
+    await app.update("2", {name: "y"})
+    assert (await app.get("2")).value == old | {name: "y"}

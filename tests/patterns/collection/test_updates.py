@@ -130,7 +130,7 @@ async def test_a_first_update_keeps_the_record_of_a_faster_client(
         ({}, {"a": {"x": 1}, "a.b": 2}, {"a": {"x": 1, "b": 2}}),
         ({"a": {}, "a.x": 1}, {"a.b": 2, "a.x": 3}, {"a": {"b": 2}, "a.x": 3}),
         ({"a": 1}, {"a.b": 2}, {"a": 1, "a.b": 2}),
-        ({}, {"example.org": 2}, {"example.org": 2}),
+        ({"example.com": 1}, {"example.org": 2}, {"example.com": 1, "example.org": 2}),
     ],
 )
 async def test_a_dot_leads_into_each_object_that_the_record_has(

@@ -15,7 +15,7 @@ from kvorum import limits
 from kvorum._programs.importer.collections import CATALOGS
 from kvorum.errors import InvalidArgument, PermissionDenied
 from kvorum.patterns.collection import Catalogs, IndexedField
-from kvorum.patterns.collection.catalog import catalog_named, nested_paths
+from kvorum.patterns.collection.catalog import catalog_named, dotted_paths
 from kvorum.patterns.collection.indexes import field_of
 from kvorum.patterns.collection.samples import sample_of
 from kvorum.patterns.collection.updates import with_paths
@@ -88,7 +88,8 @@ async def _read(kv: KV, catalogs: Catalogs, key: str) -> Indexed:
         stored = field_of(sample, field.key) if isinstance(sample, dict) else None
         if not field.type and isinstance(stored, str | None):
             texts.add(field.key)
-    return Indexed(fields, frozenset(texts), frozenset(await nested_paths(catalog, deadline)))
+    paths = await dotted_paths(catalog, deadline)
+    return Indexed(fields, frozenset(texts), frozenset(filter(paths.get, paths)))
 
 
 class Columns:

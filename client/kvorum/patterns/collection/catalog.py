@@ -295,24 +295,22 @@ class Catalog:
         return None
 
 
-async def nested_paths(catalog: Catalog, deadline: Deadline, record: Any = None) -> set[str]:
-    """The indexed fields with a dot, except those that the records have as flat keys.
+async def dotted_paths(catalog: Catalog, deadline: Deadline, record: Any = None) -> dict[str, bool]:
+    """For each indexed field with a dot, whether it is nested in the records, and no flat key.
 
-    If an index is empty, the `record` of an update must have the first part of the name.
+    An empty index is left out if the `record` of an update lacks the first part of the name.
     """
     with catalog.naming_prefixes("--write"):
         version = await catalog.read(deadline)
-    found = set[str]()
+    found = dict[str, bool]()
     for rule in catalog.rules(version, dict):
         for path in (one for one in rule.stored.paths if "." in one):
             sample = await sample_of(catalog.kv, rule.index, catalog.type, deadline)
-            if sample is None:
-                is_flat = isinstance(record, Mapping) and path.partition(".")[0] not in record
-            else:
+            if sample is not None:
                 has_key = isinstance(sample, Mapping) and path in sample
-                is_flat = has_key and not has_nested(sample, path)
-            if not is_flat:
-                found.add(path)
+                found[path] = found.get(path) or not has_key or has_nested(sample, path)
+            elif not isinstance(record, Mapping) or path.partition(".")[0] in record:
+                found[path] = True
     return found
 
 

@@ -31,7 +31,7 @@ from kvorum.kv import KV
 from kvorum.limits import DEFAULT_PAGE_RECORDS
 from kvorum.patterns.batch import batch_get
 from kvorum.patterns.collection import bulk, reindexing
-from kvorum.patterns.collection.catalog import Catalog, nested_paths
+from kvorum.patterns.collection.catalog import Catalog, dotted_paths
 from kvorum.patterns.collection.indexes import Index, Schema
 from kvorum.patterns.collection.query import Searches
 from kvorum.patterns.collection.records import Records
@@ -325,8 +325,9 @@ class Collection[T]:
         `change` is a mapping with new values of fields, or a function from the old value to the new
         one. The function runs again if another client has written the record in the meantime. TTL
         and metadata stay, and so do stored fields that the model of this program does not know,
-        except in a nested object that has changed. A dot leads to a nested field if the record has
-        its parent or an index reads it, unless the record has this name as a flat key.
+        except in a nested object that has changed. A dot leads to a nested field, unless the record
+        has this name as a flat key. If the record lacks the parent, and no index shows which form
+        is meant, `InvalidArgument` shows both forms.
         A model validates the values of a mapping, so they can be the JSON of a request.
 
         With a `default`, an absent record is created by applying the change to a copy of it. If
@@ -664,7 +665,7 @@ class Collection[T]:
             return update.with_fields(fields)
         except AmbiguousName:
             return update.with_fields(
-                fields, await nested_paths(self._catalog, deadline, update.before)
+                fields, await dotted_paths(self._catalog, deadline, update.before)
             )
 
     async def _write(

@@ -79,17 +79,24 @@ class Update:
                     data = whole
         return Value(key, data, codec, after)
 
-    def with_fields(self, fields: Mapping[str, Any], paths: set[str] | None = None) -> Value:
+    def with_fields(
+        self, fields: Mapping[str, Any], paths: Mapping[str, bool] | None = None
+    ) -> Value:
         """Return the new value for a mapping of fields.
 
-        `paths` are the nested fields that indexes read. Raises `AmbiguousName` if they are needed.
+        `paths` is the result of `dotted_paths`. Raises `AmbiguousName` if it is needed.
         """
+        nested = None if paths is None else set(filter(paths.get, paths))
         try:  # A validator could convert a value again that already has the type of its field.
-            return self.to(with_paths(self.before, fields, paths))
+            value = self.to(after := with_paths(self.before, fields, nested))
         except InvalidArgument:
             if not (is_model(self.before) or dataclasses.is_dataclass(self.before)):
                 raise
-        return self.to(_patched(self.before, fields, self._key))
+            return self.to(_patched(self.before, fields, self._key))
+        for name in fields.keys() - (paths or {}).keys():
+            if isinstance(name, str) and _is_guess(self.before, after, name):
+                raise _two_forms(name)
+        return value
 
     def by_function(self, change: object) -> Value:
         if not callable(change):
@@ -183,8 +190,7 @@ def _with_nested(value: Any, fields: Mapping[Any, Any], paths: set[str] | None) 
         head, _, rest = name.partition(".")
         groups.setdefault(head, {})[rest] = fields[name]
     for head, group in groups.items():
-        old = value.get(head) if isinstance(value, Mapping) else getattr(value, head, None)
-        inner, start = flat.get(head, old), f"{head}."
+        inner, start = flat.get(head, _member(value, head)), f"{head}."
         if inner is None and isinstance(value, Mapping) and (head in value or head in flat):
             inner = {}
         below = paths and {one.removeprefix(start) for one in paths if one.startswith(start)}
@@ -199,6 +205,32 @@ def _with_nested(value: Any, fields: Mapping[Any, Any], paths: set[str] | None) 
         else:
             raise InvalidArgument(f"{head!r} is not an object, so it cannot get a nested field")
     return _with_fields(value, flat)
+
+
+def _is_guess(before: Any, after: Any, name: str) -> bool:
+    """Whether the name has become a flat key, although nothing in the record shows this form."""
+    head, dot, rest = name.partition(".")
+    if not dot:
+        return False
+    if isinstance(after, Mapping) and name in after:
+        return head not in after and not _has_flat(before, head + dot)
+    return _is_guess(_member(before, head), _member(after, head), rest)
+
+
+def _member(value: Any, name: str) -> Any:
+    return value.get(name) if isinstance(value, Mapping) else getattr(value, name, None)
+
+
+def _two_forms(name: str) -> InvalidArgument:
+    *parents, field = name.split(".")
+    nested = f"{{{field!r}: value}}"
+    for parent in reversed(parents):
+        nested = f"{{{parent!r}: {nested}}}"
+    return InvalidArgument(
+        f"the record has no {'.'.join(parents)!r}, so {name!r} can be a nested field or a key with"
+        f" a dot: write the whole object, as in update(id, {nested}), or add the key with"
+        f" update(id, lambda old: old | {{{name!r}: value}})"
+    )
 
 
 def _is_parent(field: object) -> bool:
