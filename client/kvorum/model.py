@@ -139,6 +139,10 @@ class RateLimitState:
     more_after: float = 0.0
     """Seconds until more than `remaining` can be taken; 0 if the whole limit can be taken."""
 
+    overdrawn_for: float = 0.0
+    """Only for a cost of 0: seconds until no more than the limit is counted. An adjustment can
+    exceed the limit."""
+
     def __bool__(self) -> bool:
         return self.allowed
 

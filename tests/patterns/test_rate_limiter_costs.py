@@ -89,3 +89,20 @@ async def test_only_a_receipt_of_the_same_limit_is_accepted(memory: KV) -> None:
             await tokens.adjust(receipt, -1)
     with pytest.raises(InvalidArgument, match="refused check"):
         await tokens.adjust((await tokens.check("ann", 2)).receipt, -1)
+
+
+@ALGORITHMS
+async def test_a_cost_of_0_is_refused_while_the_limit_is_overdrawn(
+    memory: KV, algorithm: Algorithm
+) -> None:
+    tokens = RateLimiter(memory, "tokens", limit=1000, window=YEAR, algorithm=algorithm)
+    calls = RateLimiter(memory, "calls", limit=10, window=YEAR)
+    both = [(calls, "acme", 1), (tokens, "acme", 0)]
+    for used in (600, 400, 400):  # A limit that is only used up still allows a free call.
+        decisions = await RateLimiter.check_all(both)
+        await tokens.adjust(decisions.decisions[1].receipt, used)
+    refusal = await tokens.check("acme", cost=0)
+    assert (refusal.allowed, refusal.receipt, refusal.is_too_large) == (False, "", False)
+    assert 0 < refusal.retry_after <= refusal.more_after
+    assert (await RateLimiter.check_all(both)).refused_by == ("tokens",)
+    assert (await calls.peek("acme")).remaining == 7

@@ -81,6 +81,11 @@ async def rate_limits(kv: KV, ts: TypeScript, text: str) -> None:
     assert not await ts(f"{theirs}.adjust(receipt, -1)", receipt=second["receipt"])
     await ts(f"kv.transaction((txn) => {theirs}.adjustIn(txn, receipt, -9))", receipt=first.receipt)
     assert (await ours.peek(text)).remaining == 13
+    free = await ts(f"{theirs}.check(text, 0)", text=text)
+    assert await ours.adjust(free["receipt"], 14)
+    refusal = await ts(f"{theirs}.check(text, 0)", text=text)
+    assert (refusal["allowed"], refusal["receipt"]) == (False, "")
+    assert refusal["retryAfterMs"] > 0
 
 
 async def unique_values(kv: KV, ts: TypeScript, text: str) -> None:

@@ -14,6 +14,7 @@ from kvorumpb.v1.command_pb2 import (
     Command,
     OperationError,
     OperationResult,
+    RateLimitState,
     TransactionResult,
 )
 from tools.model import leases, streams
@@ -300,7 +301,6 @@ def without_numbers(results: Iterable[OperationResult]) -> list[OperationResult]
         copy = OperationResult()
         copy.CopyFrom(result)
         for state in copy.rate_limit.states if result.HasField("rate_limit") else ():
-            for name in ("remaining", "retry_after_ms", "reset_after_ms", "more_after_ms"):
-                state.ClearField(name)
+            state.CopyFrom(RateLimitState(allowed=state.allowed))
         copies.append(copy)
     return copies

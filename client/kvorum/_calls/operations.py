@@ -354,6 +354,7 @@ def _read_limit_state(state: pb.RateLimitState) -> RateLimitState:
         reset_after=to_seconds(reset_ms := state.reset_after_ms),
         # Missing in answers to retried writes.
         more_after=to_seconds(state.more_after_ms or min(retry_ms, reset_ms) or reset_ms),
+        overdrawn_for=to_seconds(state.overdrawn_ms),
     )
 
 

@@ -28,7 +28,7 @@ from kvorum.model import Adjustment, Algorithm, RateLimit, RateLimitState
 from kvorum.patterns.counter import Adding
 from kvorum.patterns.shared.arguments import Id, check_id, check_text, check_type, check_writes
 from kvorum.patterns.shared.computed_windows import windows_of
-from kvorum.toolkit import check_partition_of_writes, check_store, sleep_while_open
+from kvorum.toolkit import Deadline, check_partition_of_writes, check_store, sleep_while_open
 from kvorum.toolkit._inner import monotonic
 
 _FIRST_JITTER_SECONDS: Final = 0.01
@@ -212,7 +212,8 @@ class RateLimiter:
     ) -> RateDecision:
         """Take `cost` for the identifier if there is room. Return the decision.
 
-        A cost that the limit can never allow gets a refusal with `is_too_large`.
+        A cost that the limit can never allow gets a refusal with `is_too_large`. A cost of 0 is
+        refused only while `adjust` has overdrawn the limit.
         """
         decisions = await self.check_all([(self, identifier, cost)], timeout=timeout)
         return decisions.decisions[0]
@@ -255,7 +256,8 @@ class RateLimiter:
 
         Each check consists of a limiter, an identifier and a cost. There can be up to
         `limits.MAX_RATE_LIMITS` checks. All limiters must use the same store. In a partitioned
-        namespace, they need the same identifier, or the same hash tag in their names.
+        namespace, they need the same identifier, or the same hash tag in their names. A cost of 0
+        beside other costs needs a second round trip.
         """
         if not all(map(_is_check, check_type("checks", checks, Sequence, "a list"))):
             raise InvalidArgument("check_all needs a list of tuples (limiter, identifier, cost)")
@@ -265,21 +267,20 @@ class RateLimiter:
         if any(limiter.kv is not kv for limiter, _, _ in checks):
             raise InvalidArgument("limiters that are checked together must use the same store")
         rules = [limiter.rule(identifier, cost) for limiter, identifier, cost in checks]
-        answer = await kv.atomic().rate_limit(*rules, required=False).commit(timeout=timeout)
-        [result] = answer.results
-        at_ms = round(answer.at.timestamp() * 1000)
+        states, at = await _decide(kv, rules, timeout)
+        allowed, at_ms = all(states), round(at.timestamp() * 1000)
         return RateDecisions(
-            allowed=result.allowed,
+            allowed=allowed,
             decisions=tuple(
                 RateDecision(
-                    *_standing_fields(limiter, state, answer.at),
+                    *_standing_fields(limiter, state, at),
                     state.allowed,
                     limiter.window if state.retry_after == math.inf else state.retry_after,
                     more_after=state.more_after,
                     is_too_large=state.retry_after == math.inf,
-                    receipt=limiter._receipt(rule, at_ms) if result.allowed else "",  # noqa: SLF001 - of this class
+                    receipt=limiter._receipt(rule, at_ms) if allowed else "",  # noqa: SLF001 - of this class
                 )
-                for (limiter, _, _), rule, state in zip(checks, rules, result.states, strict=True)
+                for (limiter, _, _), rule, state in zip(checks, rules, states, strict=True)
             ),
         )
 
@@ -332,6 +333,30 @@ class RateLimiter:
 
     def __repr__(self) -> str:
         return f"<RateLimiter {self._name}: {self._limit} in {self._window}, {self._algorithm}>"
+
+
+async def _decide(
+    kv: KV, rules: Sequence[RateLimit], timeout: float | None
+) -> tuple[Sequence[RateLimitState], datetime]:
+    """Return the decision for each rule, and their log time.
+
+    The store allows each cost of 0, so such limits are read before the others take anything.
+    """
+    if not all(rule.cost for rule in rules):
+        deadline = Deadline.of(kv, timeout)
+        reading = kv.atomic().rate_limit(*(replace(rule, cost=0) for rule in rules))
+        answer = await reading.commit(timeout=timeout)
+        states = [
+            replace(state, allowed=False, retry_after=state.overdrawn_for)
+            if state.overdrawn_for and not rule.cost
+            else state
+            for rule, state in zip(rules, answer.results[0].states, strict=True)
+        ]
+        if not (all(states) and any(rule.cost for rule in rules)):
+            return states, answer.at
+        timeout = deadline.left()
+    answer = await kv.atomic().rate_limit(*rules, required=False).commit(timeout=timeout)
+    return answer.results[0].states, answer.at
 
 
 def _is_check(given: object) -> bool:

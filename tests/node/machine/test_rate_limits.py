@@ -127,7 +127,11 @@ class LogModel:
         remaining, more_ms = self.remaining(limit, now_ms), 0
         while remaining < limit.limit and self.remaining(limit, now_ms + more_ms) == remaining:
             more_ms += 1
+        over_ms = 0
+        while not limit.cost and self.used(limit, now_ms + over_ms) > limit.limit:
+            over_ms += 1
         return RateLimitState(
+            overdrawn_ms=over_ms,
             allowed=allowed,
             remaining=remaining,
             retry_after_ms=retry_ms,

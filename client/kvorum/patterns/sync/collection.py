@@ -211,8 +211,9 @@ class Collection[T]:
         `change` is a mapping with new values of fields, or a function from the old value to the new
         one. The function runs again if another client has written the record in the meantime. TTL
         and metadata stay, and so do stored fields that the model of this program does not know,
-        except in a nested object that has changed. A dot leads to a nested field if the record has
-        its parent or an index reads it, unless the record has this name as a flat key.
+        except in a nested object that has changed. A dot leads to a nested field, unless the record
+        has this name as a flat key. If the record lacks the parent, and no index shows which form
+        is meant, `InvalidArgument` shows both forms.
         A model validates the values of a mapping, so they can be the JSON of a request.
 
         With a `default`, an absent record is created by applying the change to a copy of it. If

@@ -90,7 +90,8 @@ class RateLimiter:
     def check(self, identifier: Id, cost: int = 1, *, timeout: float | None = None) -> RateDecision:
         """Take `cost` for the identifier if there is room. Return the decision.
 
-        A cost that the limit can never allow gets a refusal with `is_too_large`.
+        A cost that the limit can never allow gets a refusal with `is_too_large`. A cost of 0 is
+        refused only while `adjust` has overdrawn the limit.
         """
         return self._kv.run(
             lambda _: self._inner.check(identifier, cost, timeout=timeout), start_here=True
@@ -124,7 +125,8 @@ class RateLimiter:
 
         Each check consists of a limiter, an identifier and a cost. There can be up to
         `limits.MAX_RATE_LIMITS` checks. All limiters must use the same store. In a partitioned
-        namespace, they need the same identifier, or the same hash tag in their names.
+        namespace, they need the same identifier, or the same hash tag in their names. A cost of 0
+        beside other costs needs a second round trip.
         """
         return threads.kv_of(checks).run(
             lambda _: asynchronous.RateLimiter.check_all(toolkit.unwrap(checks), timeout=timeout),

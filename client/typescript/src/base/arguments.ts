@@ -126,7 +126,7 @@ function atLeast(least: number, expected: string) {
 
 export const integer = atLeast(-Infinity, "an integer below 2^53");
 export const nonNegative = atLeast(0, "an integer from 0");
-/** Converts a TTL or a cost. With 0, a record would never expire, and a limit would allow all. */
+/** Converts a TTL or a limit. With 0, a record would never expire, and a limit would allow nothing. */
 export const positive = atLeast(1, "a positive integer");
 
 export const int64 = (number: bigint | number) =>

@@ -1,7 +1,15 @@
 // Allows each identifier `limit` events in a window, for all programs together.
 import { randomBytes } from "node:crypto";
 import { type CallOptions, choice, type OptionsOf, options } from "../base/arguments.js";
-import { integer, positive, required, type Rest, text, withoutIndex } from "../base/arguments.js";
+import {
+  integer,
+  nonNegative,
+  positive,
+  required,
+  type Rest,
+  text,
+  withoutIndex,
+} from "../base/arguments.js";
 import { type Change, include } from "../calls/change.js";
 import { checkClient, type Kvorum } from "../calls/client.js";
 import { below, checkName, utf8 } from "../base/encoding.js";
@@ -70,21 +78,27 @@ export class RateLimiter {
     return (await this.check(identifier, ...given)).allowed;
   }
 
-  /** Like `allow`, with the details. The result is always truthy, so test its `allowed`. */
+  /**
+   * Like `allow`, with the details. The result is always truthy, so test its `allowed`. A cost of 0
+   * is refused only while `adjust` has overdrawn the limit.
+   */
   async check(identifier: string, ...given: Checking): Promise<Decision> {
     const [cost = 1, ...rest] = withoutIndex(given);
-    const state = await this.send(this.kv.within(...rest), identifier, positive(cost));
+    const state = await this.send(this.kv.within(...rest), identifier, nonNegative(cost));
     const isTooLarge = state.retryAfterMs === NEVER_MS;
+    // The store allows each cost of 0, and says how long `adjust` has overdrawn the limit.
+    const allowed = state.allowed && !state.overdrawnMs;
+    const waitMs = Number(state.retryAfterMs || state.overdrawnMs);
     const taken = `${state.logTimeMs}:${cost}:${this.counting}:${state.key}`;
     return {
-      allowed: state.allowed,
+      allowed,
       remaining: Number(state.remaining),
-      retryAfterMs: isTooLarge ? this.options.windowMs : Number(state.retryAfterMs),
+      retryAfterMs: isTooLarge ? this.options.windowMs : waitMs,
       limit: this.options.limit,
       resetAfterMs: Number(state.resetAfterMs),
       resetAtMs: Number(state.logTimeMs) + Number(state.resetAfterMs),
       isTooLarge,
-      receipt: state.allowed ? `${randomBytes(12).toString("hex")}:${taken}` : "",
+      receipt: allowed ? `${randomBytes(12).toString("hex")}:${taken}` : "",
     };
   }
 

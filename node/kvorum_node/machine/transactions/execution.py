@@ -342,4 +342,5 @@ def _without_new_fields(result: TransactionResult) -> TransactionResult:
             operation.add.has_ttl = False
         for state in operation.rate_limit.states[:] if operation.HasField("rate_limit") else ():
             state.ClearField("more_after_ms")
+            state.ClearField("overdrawn_ms")
     return kept

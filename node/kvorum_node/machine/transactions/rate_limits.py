@@ -189,6 +189,8 @@ def _result(counted: _Counted, limit: RateLimit, now_ms: int, wait_ms: int) -> R
     result.reset_after_ms = min(counted.reset_after_ms(limit, now_ms), expires_ms)
     if remaining < _capacity(limit):
         result.more_after_ms = min(counted.room_after_ms(limit, remaining + 1, now_ms), expires_ms)
+    if not (remaining or limit.cost):
+        result.overdrawn_ms = min(counted.room_after_ms(limit, 0, now_ms), expires_ms)
     return result
 
 

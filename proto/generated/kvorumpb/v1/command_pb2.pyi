@@ -1859,6 +1859,7 @@ class RateLimitState(_message.Message):
     RETRY_AFTER_MS_FIELD_NUMBER: _builtins.int
     RESET_AFTER_MS_FIELD_NUMBER: _builtins.int
     MORE_AFTER_MS_FIELD_NUMBER: _builtins.int
+    OVERDRAWN_MS_FIELD_NUMBER: _builtins.int
     allowed: _builtins.bool
     """True if this limit had room."""
     remaining: _builtins.int
@@ -1873,6 +1874,10 @@ class RateLimitState(_message.Message):
     """The time until more than `remaining` can be taken, in milliseconds, if nothing is taken until
     then. 0 if all of the limit can be taken, and in the result of a repeated write.
     """
+    overdrawn_ms: _builtins.int
+    """Only for a cost of 0: the time until no more than the limit is counted, in milliseconds. An
+    adjustment can exceed the limit. 0 in the result of a repeated write.
+    """
     def __init__(
         self,
         *,
@@ -1881,10 +1886,11 @@ class RateLimitState(_message.Message):
         retry_after_ms: _builtins.int = ...,
         reset_after_ms: _builtins.int = ...,
         more_after_ms: _builtins.int = ...,
+        overdrawn_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allowed", b"allowed", "more_after_ms", b"more_after_ms", "remaining", b"remaining", "reset_after_ms", b"reset_after_ms", "retry_after_ms", b"retry_after_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allowed", b"allowed", "more_after_ms", b"more_after_ms", "overdrawn_ms", b"overdrawn_ms", "remaining", b"remaining", "reset_after_ms", b"reset_after_ms", "retry_after_ms", b"retry_after_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
