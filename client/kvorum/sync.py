@@ -10,7 +10,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from inspect import iscoroutinefunction
-from typing import Any, NoReturn, Self, overload
+from typing import TYPE_CHECKING, Any, NoReturn, Self, overload
 
 from kvorum._base.platform.greenlets import Mutex, caller_id
 from kvorum._base.threads.caller import run_for, start_in_caller
@@ -19,6 +19,7 @@ from kvorum._base.threads.together import Together
 from kvorum._base.threads.transaction_guard import outside_transaction
 from kvorum._blocking.generated.kv import BlockingKV
 from kvorum._blocking.key_lease import SyncKeyLease
+from kvorum._calls.habits import no_set
 from kvorum.codecs import Key
 from kvorum.durations import Duration
 from kvorum.errors import Closed, InvalidArgument
@@ -39,6 +40,9 @@ class SyncKV(BlockingKV):
         self._thread = thread
         self._closing = Mutex()
         self._closed = False
+
+    if not TYPE_CHECKING:
+        set = property(no_set)
 
     @classmethod
     def open(cls, opening: Awaitable[KV]) -> Self:

@@ -108,6 +108,8 @@ def _details(one: Member) -> str:
 def _parameters(function: Member) -> Iterator[str]:
     has_star = False
     for one in function.parameters:
+        if one.kind is griffe.ParameterKind.var_positional and one.name.startswith("_"):
+            continue  # It only catches a mistake.
         if one.kind is griffe.ParameterKind.var_positional:
             has_star = True
             yield f"*{one.name}"

@@ -207,6 +207,8 @@ def at_once(owner: ast.ClassDef, method: Function) -> str:
         return ""
     every = ", ".join(one.arg for one in (*method.args.args[1:], *method.args.kwonlyargs))
     call = f"self._inner._{method.name}_at_once({every})"
+    if method.args.vararg:  # The method itself refuses these arguments.
+        call = f"DECLINED if {method.args.vararg.arg} else {call}"
     return f"found = {call}\nif found is not DECLINED:\n    return found\n"
 
 

@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING, NoReturn
 from kvorum._base.threads.transaction_guard import Body
 from kvorum._blocking.generated.transaction import SyncTransaction
 from kvorum._blocking.wrapper import Blocking
-from kvorum._calls.transaction import Attempts, no_loop
+from kvorum._calls.habits import no_block, no_loop
+from kvorum._calls.transaction import Attempts
 from kvorum.errors import InvalidArgument
 
 
@@ -35,3 +36,8 @@ class SyncAttempts(Blocking):
 
         def __iter__(self) -> NoReturn:
             raise no_loop("def", "kv")
+
+        def __enter__(self, *_: object) -> NoReturn:
+            raise no_block("def", "kv")
+
+        __exit__ = __enter__

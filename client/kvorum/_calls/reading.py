@@ -3,7 +3,7 @@
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable
 from contextlib import aclosing
 from types import EllipsisType
-from typing import Any, Literal, NoReturn, Unpack, overload
+from typing import Any, Literal, Never, NoReturn, Unpack, overload
 
 from kvorum import limits
 from kvorum._base.protocol.declined import DECLINED, Declined
@@ -108,7 +108,7 @@ class Reader:
     async def get(
         self,
         key: Key,
-        *,
+        *_default: Never,
         revision: int | None = None,
         type: ValueType | None = None,
         consistency: Consistency | None = None,
@@ -136,6 +136,8 @@ class Reader:
             FutureRevision: the store has not reached the revision.
             TooStale: all nodes that answered within the timeout were too far behind.
         """
+        if _default:
+            raise TypeError("get returns an entry or None: use get_value(key, default) for a value")
         codec = self._codec_for(type)
         call = Call()
         request = call.get

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn, Unpack, overload
 from kvorum._base.threads.transaction_guard import Body, wait_for_bodies
 from kvorum._calls import operations
 from kvorum._calls.arguments import RangeOptions, check_cursor
+from kvorum._calls.habits import no_block, no_loop
 from kvorum._calls.indexed_keys import NO_COLLECTIONS, IndexedKeys
 from kvorum._calls.optimistic import Attempt, RetryLoop
 from kvorum._calls.pages import paging
@@ -239,13 +240,10 @@ class Attempts:
         def __aiter__(self) -> NoReturn:
             raise no_loop("async def", "await kv")
 
+        def __aenter__(self, *_: object) -> NoReturn:
+            raise no_block("async def", "await kv")
 
-def no_loop(define: str, store: str) -> InvalidArgument:
-    """Return the error for `for attempt in kv.transaction()`."""
-    return InvalidArgument(
-        "a transaction is not a loop, because return and break would discard its writes: move the"
-        f" `with` block into `{define} body(txn):`, and call `{store}.transaction().run(body)`"
-    )
+        __aexit__ = __aenter__
 
 
 def _record_of(key: Key, written: Operation) -> Record | None:
