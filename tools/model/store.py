@@ -178,7 +178,7 @@ class Model:
             case "transaction":
                 return self._transact(command)
             case "sweep":
-                self._sweep(command.sweep.limit)
+                self._sweep(command.sweep.limit, streams_last=command.sweep.streams_last)
                 return self._nothing()
             case "set_feature_level":
                 self.has_streams |= command.set_feature_level.level >= 9
@@ -194,10 +194,13 @@ class Model:
             case _:
                 return self._nothing()
 
-    def _sweep(self, limit: int) -> None:
+    def _sweep(self, limit: int, *, streams_last: bool) -> None:
         removed: dict[bytes, int] = {}
         due: list[tuple[bool, bytes]] = []
-        for _, is_limit, key in self.due()[:limit]:
+        ordered = [(is_limit, key) for _, is_limit, key in self.due()]
+        if streams_last and self.has_streams:
+            ordered = streams.streams_last(ordered, self.cells, limit)
+        for is_limit, key in ordered[:limit]:
             if self.has_streams and not is_limit:
                 due += [(False, one) for one in streams.remains(key, self.cells, self.live())[1]]
             due.append((is_limit, key))

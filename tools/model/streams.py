@@ -32,6 +32,19 @@ def remains(key: bytes, stored: Cells, live: Cells) -> tuple[int, list[bytes]]:
     return len(numbers) - swept, owner + [one for _, one in entries]
 
 
+def streams_last(
+    due: list[tuple[bool, bytes]], stored: Cells, most: int
+) -> list[tuple[bool, bytes]]:
+    """Sort the keys that are due: the states of streams follow the others, the shortest first."""
+    lengths = {
+        position: state["last"] - state["first"] + 1
+        for position, (is_limit, key) in enumerate(due)
+        if not is_limit and key.endswith(b"state") and (state := _state_of(stored[key]))
+    }
+    seen = range(sorted(lengths)[most] + 1 if len(lengths) > most else len(due))
+    return [due[position] for position in sorted(seen, key=lambda one: lengths.get(one, -1))]
+
+
 def append(run: Run, request: AppendOperation, result: OperationResult) -> None:
     prefix, key, bounds = request.prefix, request.prefix + b"state", run.model.bounds
     live = run.model.live(run.cells)
@@ -61,7 +74,8 @@ def append(run: Run, request: AppendOperation, result: OperationResult) -> None:
             break
         state["first"], most = state["first"] + 1, most - 1
     state["status"] = (state["status"], "writing", "ended")[request.status]
-    expires = run.after(request.ttl_ms) or (current.expire_time_ms if current else 0)
+    kept = current.expire_time_ms if current and not run.command.appends_set_expiry else 0
+    expires = run.after(request.ttl_ms) or kept
     value = json.dumps(state, separators=(",", ":")).encode()
     run.write(key, current, Cell(value, 0, 0, 0, expires, 0, b"", ()))
     run.has_appended = True

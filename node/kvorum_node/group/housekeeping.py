@@ -24,6 +24,7 @@ from kvorum.errors import InvalidArgument, KvorumError, StorageError
 from kvorum_node.group.group import Group
 from kvorum_node.group.submissions import Write
 from kvorum_node.listeners import Listeners
+from kvorum_node.machine import levels
 from kvorum_node.raft.leader import Leader
 from kvorum_node.raft.types import DEFAULT_GROUP
 from kvorumpb.v1.command_pb2 import Command, CommandBatch, Compaction, Sweep
@@ -31,6 +32,7 @@ from kvorumpb.v1.command_pb2 import Command, CommandBatch, Compaction, Sweep
 SWEEP_RECORDS: Final = 100
 """Expired records deleted by one command, which takes a few milliseconds to apply."""
 _SWEEP: Final = Command(sweep=Sweep(limit=SWEEP_RECORDS))
+_SWEEP_STREAMS_LAST: Final = Command(sweep=Sweep(limit=SWEEP_RECORDS, streams_last=True))
 COMPACTION_EVENTS: Final = 300
 CATCH_UP_FACTOR: Final = 2
 """How many rows a round may delete for each added row. With 1, a backlog would hardly shrink."""
@@ -218,8 +220,12 @@ class Housekeeper:
         return machine.tables.leases.first_expiry_ms() <= machine.log_time_ms
 
     def _sweep(self) -> Command | None:
-        if not self._group.machine.has_expired(self._group.now_ms()):
+        group = self._group
+        if not group.machine.has_expired(group.now_ms()):
             return None
+        # Only where it matters, because the previous release may take over a shared directory.
+        if group.allows(levels.STREAM_EXPIRY) and group.machine.may_stream_expire_first():
+            return _SWEEP_STREAMS_LAST
         return _SWEEP
 
     def _compaction(self, now: float) -> Command | None:

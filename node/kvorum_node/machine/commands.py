@@ -21,7 +21,7 @@ from kvorum_node.raft.types import Entry
 from kvorum_node.unknown_fields import has_unknown_fields, is_all_known
 from kvorumpb.v1.command_pb2 import CommandBatch
 
-FORMAT: Final = 8
+FORMAT: Final = 9
 """The highest CommandBatch.format. Each format adds commands to the lower ones."""
 
 UNDERSTOOD: Final = range(1, FORMAT + 1)
@@ -40,7 +40,7 @@ class UnknownInstruction(Exception):
 
 def format_at(feature_level: int) -> int:
     """The format of a new entry, which each member of a cluster with this level can read."""
-    return FORMAT if feature_level >= levels.STREAMS else 7
+    return FORMAT if feature_level >= levels.STREAM_EXPIRY else 8
 
 
 def decode_batch(entry: Entry) -> CommandBatch:

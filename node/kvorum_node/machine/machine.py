@@ -40,6 +40,7 @@ from kvorum_node.machine.snapshot import SnapshotReader, Staging
 from kvorum_node.machine.steps import Steps, advance, complete, never
 from kvorum_node.machine.tables import Tables
 from kvorum_node.machine.touches import RecentTouches
+from kvorum_node.machine.transactions import streams
 from kvorum_node.machine.transactions.commit import Transition
 from kvorum_node.machine.transactions.execution import Execution
 from kvorum_node.machine.usage import Usage
@@ -422,6 +423,10 @@ class Machine:
         horizon = self._tables.expiry.horizon
         is_due = horizon.first_row < layout.expiry_bound(now_ms + 1)
         return (is_due or horizon.first_lease_ms <= now_ms) and self.next_expiry_ms() <= now_ms
+
+    def may_stream_expire_first(self) -> bool:
+        """False only if the record with the earliest expiry time is not the state of a stream."""
+        return next(self._tables.expiry.rows(), b"").endswith(streams.STATE)
 
     def may_have_expiring(self, now_ms: int) -> bool:
         """False only if `has_expiring` is false. Reads nothing from the engine."""

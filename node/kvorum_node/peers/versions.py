@@ -3,7 +3,7 @@
 import re
 from typing import Final
 
-OLDEST_PEER: Final = "0.13.0"
+OLDEST_PEER: Final = "0.14.0"
 """The previous release."""
 
 

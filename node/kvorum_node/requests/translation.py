@@ -1,11 +1,10 @@
 """Validates single calls, and translates them: a write into a command, a read into its request."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from kvorum import limits
 from kvorum._base.protocol.operations import READING, is_read_only
-from kvorum._base.protocol.record_keys import catalog_key, collection_of
 from kvorum.errors import InvalidArgument
 from kvorum_node import validation
 from kvorum_node.access.audit import Action
@@ -136,28 +135,9 @@ def _command_of(
     return command
 
 
-def guard_records(command: Command, *, is_allowed: bool) -> None:
-    """Protect the index entries of collections, if the feature level allows that."""
-    if is_allowed:
-        command.guards_records = True
-        return
-    for operation in (*command.transaction.operations, *command.transaction.otherwise):
-        if operation.put.drop_index_entries:
-            operation.put.drop_index_entries = False
-
-
-def has_plain_record(transaction: Transaction, read: Callable[[bytes], object]) -> bool:
-    """Whether `guards_records` could refuse a put, with the catalogs that `read` finds."""
-    names = {
-        name
-        for operation in transaction.operations[:] + transaction.otherwise[:]
-        if (name := collection_of((put := operation.put).key))
-        and not (put.index_entries or put.drop_index_entries or put.keep_value)
-    }
-    for key in map(catalog_key, names):
-        if read(key) and all(check.key != key for check in transaction.checks[:]):
-            return True
-    return False
+def appends_without_ttl(operations: list[Operation]) -> bool:
+    """Whether Command.appends_set_expiry has an effect on the operations."""
+    return any(one.HasField("append") and not one.append.ttl_ms for one in operations)
 
 
 def restrict_leases(command: Command, allowed: Permissions) -> bool:

@@ -14,7 +14,7 @@ import grpc.aio
 import pytest
 
 import kvorum
-from kvorum import KV, FeatureUnavailable
+from kvorum import KV
 from kvorum._programs.admin.cluster import ClusterAdmin
 from kvorum._programs.local_cluster.cluster import LocalCluster
 from kvorum._programs.local_cluster.rolling_restart import wait_until_ready
@@ -165,6 +165,13 @@ async def update(cluster: LocalCluster, name: str, *, leader: str) -> None:
     await let_lead(cluster, leader)
 
 
+async def loses_expiry(kv: KV) -> bool:
+    """Whether an append without a TTL removes that of its stream, as from feature level 10 on."""
+    await Stream(kv, "chat", ttl=3600).append(1)
+    await Stream(kv, "chat").append(2)
+    return (await Stream(kv, "chat").info()).expires_at is None
+
+
 @pytest.mark.timeout(300)
 async def test_calls_and_rate_limits_outlast_an_upgrade(
     empty_cluster: LocalCluster, tmp_path: Path
@@ -174,7 +181,6 @@ async def test_calls_and_rate_limits_outlast_an_upgrade(
     async with kvorum.open(cluster.target, timeout=DEADLINE_SECONDS) as kv:
         await kv.namespaces.create("cache", quota=1 << 30, evict=True)
         await kv.namespaces.create("parts", partitions=3)
-        chat = Stream(kv, "chat")
         daily = RateLimiter(kv, "api", limit=3, window=86400)
         async with (
             under_load(kv, cluster, old_python),
@@ -191,18 +197,10 @@ async def test_calls_and_rate_limits_outlast_an_upgrade(
                     .commit()
                 )
                 await update(cluster, name, leader=leader)
-                if name == second:  # A new node leads, and an old one would stop at an append.
-                    with pytest.raises(FeatureUnavailable, match=f"{last} needs an update"):
-                        await chat.append(1)
-                    for call in (
-                        partial(daily.adjust, (await daily.check("bob")).receipt, -1),
-                        kv.atomic().rate_limit(daily.rule("eve")).commit,
-                        kv.atomic().check_range("a", exists=True, fewer_than=2).delete("a").commit,
-                    ):
-                        with pytest.raises(FeatureUnavailable):
-                            await call()
-        await chat.append(1)
-        await Stream(kv.namespace("parts"), "chat").append(1)
+                if name == second:  # A new node leads, and an old one would stop at new fields.
+                    await Stream(kv, "brief", ttl=0.001).append(1)
+                    assert not await loses_expiry(kv)
+        await until("the cluster has the new level", lambda: loses_expiry(kv.namespace("parts")))
         assert await RateLimiter(kv, "api", limit=3, window=0.001).check("ann")
         assert not await daily.check("ann")
 
@@ -287,6 +285,7 @@ with kvorum.open_sync(sys.argv[1]) as kv:
     kv.put("note:1", "plain")
     kv.put("note:2", "without entries", index_entries=[])
     sync.Collection(kv, "user", indexes={"city": Index("city")}).put(1, {})
+    sync.Stream(kv, "chat", ttl=60).append(1)
     kv.atomic().check("runs", unchanged_since=kv.revision()).add("runs").commit()
     print(kv.get("runs").value, flush=True)
     if kv.get("runs").value < 3:
@@ -299,9 +298,9 @@ with kvorum.open_sync(sys.argv[1]) as kv:
         )
         assert int((await process.communicate())[0]) == runs
 
-    async with kvorum.open(tmp_path / "store") as kv:  # It would leave the entries of a stream.
-        await Stream(kv, "chat", ttl=60).append(1)
+    async with kvorum.open(tmp_path / "store") as kv:  # The new commands leave no new state.
+        assert await loses_expiry(kv)
     process = await asyncio.create_subprocess_exec(
-        old_python, "-c", program, tmp_path / "store", stderr=PIPE
+        old_python, "-c", program, tmp_path / "store", stdout=PIPE
     )
-    assert b"the data has feature level 9" in (await process.communicate())[1]
+    assert int((await process.communicate())[0]) == 4

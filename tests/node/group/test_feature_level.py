@@ -112,5 +112,5 @@ async def test_data_of_a_higher_level_is_refused(
     await store.close()
 
     monkeypatch.setattr(levels, "SUPPORTED", OLD.supported)
-    with pytest.raises(DataDirectoryMismatch, match=r"has feature level 10, .* supports up to 9"):
+    with pytest.raises(DataDirectoryMismatch, match=r"has feature level 11, .* supports up to 10"):
         await EmbeddedNode.open(tmp_path)

@@ -238,7 +238,7 @@ async def test_an_entry_carries_the_leaders_time_and_the_format() -> None:
         [entry] = sent.entries
         batch = CommandBatch.FromString(entry.data)
         assert entry.kind is EntryKind.COMMANDS
-        assert batch.format == format_at(levels.OLDEST) == 7  # The previous release can read it.
+        assert batch.format == format_at(levels.OLDEST) == 8  # The previous release can read it.
         assert (batch.log_time_ms, len(batch.commands)) == (123_456, 1)
 
 

@@ -407,11 +407,17 @@ class Comparison(RuleBasedStateMachine):
         branches=st.lists(st.lists(stream_operations, min_size=1, max_size=2), max_size=4),
         passed_ms=st.sampled_from((0, 4, 30)),
         swept=st.integers(0, 3),
+        is_new=st.booleans(),
     )
-    def append(self, branches: list[list[Operation]], passed_ms: int, swept: int) -> None:
+    def append(
+        self, branches: list[list[Operation]], passed_ms: int, swept: int, is_new: bool
+    ) -> None:
         """Append to streams, of which a sweep may have deleted a part."""
-        some = [Command(transaction=Transaction(operations=branch)) for branch in branches]
-        self.apply([Command(sweep=Sweep(limit=swept)), *some], passed_ms)
+        some = [
+            Command(transaction=Transaction(operations=branch), appends_set_expiry=is_new)
+            for branch in branches
+        ]
+        self.apply([Command(sweep=Sweep(limit=swept, streams_last=is_new)), *some], passed_ms)
 
     @rule(
         one=limit,

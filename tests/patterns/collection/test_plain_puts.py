@@ -8,8 +8,6 @@ import kvorum
 from kvorum import KV, IndexEntry, InvalidArgument, KvorumError, Transaction
 from kvorum._programs.local_cluster.processes import free_ports
 from kvorum.patterns import Collection, Unique, batch_put
-from kvorum_node.requests.translation import guard_records
-from kvorumpb.v1.command_pb2 import Command
 from tests.support.node.served import config_at, serving
 
 ANN = {"email": "ann@example.org"}
@@ -65,12 +63,3 @@ async def test_a_node_protects_the_records_of_another_program(tmp_path: Path) ->
             await Collection(kv, "user", indexes={"email": Unique("email")}).put(1, ANN)
             with pytest.raises(InvalidArgument, match="write it with a Collection"):
                 await script.put("user:1", {})
-
-
-def test_the_log_of_a_lower_feature_level_gets_no_new_field() -> None:
-    put = {"put": {"key": b"user:1", "drop_index_entries": True}}
-    command = Command(transaction={"operations": [put, {"get": {}}], "otherwise": [put]})
-    guard_records(command, is_allowed=False)
-    plain = {"put": {"key": b"user:1"}}
-    wanted = {"operations": [plain, {"get": {}}], "otherwise": [plain]}
-    assert command == Command(transaction=wanted)

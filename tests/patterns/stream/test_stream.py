@@ -133,11 +133,25 @@ async def test_the_whole_stream_expires_after_its_last_append(kv: KV) -> None:
     await fill(kv, "s", 250, ttl=100)  # more than one sweep deletes
     await advance(kv, 90)
     await stream.append("late")
-    await Stream(kv, "s").append("without a TTL")
     await advance(kv, 90)
-    assert len(await stream.last(300)) == 252
+    assert len(await stream.last(300)) == 251
     await advance(kv, 11)
     assert not await kv.list()
+
+
+async def test_each_append_sets_the_expiry(kv: KV) -> None:
+    await Stream(kv, "s", ttl=100).append("with a TTL")
+    await Stream(kv, "s").append("without")
+    await advance(kv, 101)
+    assert len(await Stream(kv, "s").last(5)) == 2
+
+
+async def test_a_long_expired_stream_does_not_delay_the_expiry_of_other_records(kv: KV) -> None:
+    await fill(kv, "long", 1000, ttl=100)
+    await kv.put("lease", 1, ttl=101)
+    async with kv.watch("") as watch:
+        await advance(kv, 102)
+        assert "lease" in [(await anext(watch)).key for _ in range(500)]
 
 
 async def test_last_does_not_list_the_keys_of_trimmed_entries(kv: KV) -> None:

@@ -252,7 +252,7 @@ class Execution:
         expiry, size = self._tables.expiry, 0
         most = min(sweep.limit, limits.MAX_SWEEP_RECORDS)
         first_left = layout.expiry_bound(self.log_time_ms + 1)
-        for count, (row, kind, key) in enumerate(self._due()):
+        for count, (row, kind, key) in enumerate(self._due(most if sweep.streams_last else 0)):
             if count == most or size >= limits.MAX_SWEEP_BYTES:
                 first_left = row
                 break
@@ -266,7 +266,8 @@ class Execution:
                 case unexpected:
                     assert_never(unexpected)
             yield
-        expiry.horizon.first_row = first_left
+        if not sweep.streams_last:  # Otherwise, the row of a stream can precede `first_left`.
+            expiry.horizon.first_row = first_left
         self.events = yield from commit(view)
         self.replaced_bytes += view.replaced_bytes
         self.swept += len(self.events)
@@ -274,14 +275,34 @@ class Execution:
             self.revision += 1
         return self._empty_result()
 
-    def _due(self) -> Iterator[tuple[bytes, ExpiryKind, bytes]]:
-        """What sweeps delete, in their order, each with the row of its expiry time."""
+    def _due(self, passed_streams: int) -> Iterator[tuple[bytes, ExpiryKind, bytes]]:
+        """What sweeps delete, in their order, each with the row of its expiry time.
+
+        Up to `passed_streams` streams follow the later records. The entries of a long stream would
+        otherwise delay the events of all other expired records by minutes.
+        """
         has_streams = self.feature_level >= levels.STREAMS
+        passed: list[tuple[int, bytes, bytes]] = []
         for row in self._tables.expiry.rows(end_ms=self.log_time_ms + 1):
             _, kind, key = layout.split_expiry_key(row)
-            if has_streams and key.endswith(streams.STATE) and kind is ExpiryKind.RECORD:
-                yield from ((row, kind, other) for other, _ in streams.remains(key, self._view))
-            yield row, kind, key
+            may_be_state = has_streams and key.endswith(streams.STATE) and kind is ExpiryKind.RECORD
+            if not may_be_state or (length := streams.length_of(key, self._view)) is None:
+                yield row, kind, key
+            elif not passed_streams:
+                yield from self._records_of_stream(row, key)
+            else:
+                passed.append((length, row, key))
+                if len(passed) > passed_streams:
+                    break
+        for _, row, key in sorted(passed):
+            yield from self._records_of_stream(row, key)
+
+    def _records_of_stream(
+        self, row: bytes, key: bytes
+    ) -> Iterator[tuple[bytes, ExpiryKind, bytes]]:
+        for other, _ in streams.remains(key, self._view):
+            yield row, ExpiryKind.RECORD, other
+        yield row, ExpiryKind.RECORD, key
 
     def _compact(self, compaction: Compaction) -> Steps[TransactionResult]:
         """Make the history before the revision unreadable, and delete a limited part of it."""

@@ -65,7 +65,8 @@ def append(request: AppendOperation, view: TransactionView, result: AppendResult
                 break
             first += 1
             yield
-    expire_time_ms = 0 if current is None else current.expire_time_ms
+    sets_expiry = view.command is not None and view.command.appends_set_expiry
+    expire_time_ms = 0 if current is None or sets_expiry else current.expire_time_ms
     view.write(
         key,
         b'{"first":%d,"last":%d,"status":"%b"}' % (first, last, status),
@@ -75,6 +76,13 @@ def append(request: AppendOperation, view: TransactionView, result: AppendResult
     view.appended = (view.appended or 0) + len(values)
     result.SetInParent()
     result.last = last
+
+
+def length_of(key: bytes, view: TransactionView) -> int | None:
+    """The number of entries in the stored state with this key. None if it is no state."""
+    _, record = view.stored(key)
+    state = None if record is None else _parse(key, record, view)
+    return None if state is None else state.last - state.first + 1
 
 
 def remains(key: bytes, view: TransactionView) -> Iterator[tuple[bytes, Record]]:

@@ -38,7 +38,7 @@ class CommandBatch(_message.Message):
     LOG_TIME_MS_FIELD_NUMBER: _builtins.int
     COMMANDS_FIELD_NUMBER: _builtins.int
     format: _builtins.int
-    """The version of the command set: 8 from feature level 9 on, and otherwise 7. Everything in a
+    """The version of the command set: 9 from feature level 10 on, and otherwise 8. Everything in a
     lower format has the same meaning in a higher one. A node that reads a higher format, or a
     field that it does not know, stops with a message. If it skipped the entry, its state would
     differ from that of the other nodes.
@@ -86,6 +86,7 @@ class Command(_message.Message):
     WRITABLE_FIELD_NUMBER: _builtins.int
     SHORT_SEARCHES_FIELD_NUMBER: _builtins.int
     GUARDS_RECORDS_FIELD_NUMBER: _builtins.int
+    APPENDS_SET_EXPIRY_FIELD_NUMBER: _builtins.int
     client_id: _builtins.int
     """As in Origin (kv.proto). A write with the client_id 0 is applied as often as it is in the
     log.
@@ -99,6 +100,8 @@ class Command(_message.Message):
     """
     guards_records: _builtins.bool
     """A put can fail with RECORD_OF_COLLECTION. Feature level 9."""
+    appends_set_expiry: _builtins.bool
+    """An append without `ttl_ms` removes the expiry time of its stream. Feature level 10."""
     @_builtins.property
     def transaction(self) -> Global___Transaction: ...
     @_builtins.property
@@ -141,10 +144,11 @@ class Command(_message.Message):
         writable: Global___Prefixes | None = ...,
         short_searches: _builtins.bool = ...,
         guards_records: _builtins.bool = ...,
+        appends_set_expiry: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "compaction", b"compaction", "register_client", b"register_client", "set_access", b"set_access", "set_catalogue", b"set_catalogue", "set_feature_level", b"set_feature_level", "sweep", b"sweep", "transaction", b"transaction", "verdict", b"verdict", "verification", b"verification", "writable", b"writable"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged", b"acknowledged", "client_id", b"client_id", "command", b"command", "compaction", b"compaction", "guards_records", b"guards_records", "register_client", b"register_client", "sequence", b"sequence", "set_access", b"set_access", "set_catalogue", b"set_catalogue", "set_feature_level", b"set_feature_level", "short_searches", b"short_searches", "sweep", b"sweep", "transaction", b"transaction", "verdict", b"verdict", "verification", b"verification", "writable", b"writable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged", b"acknowledged", "appends_set_expiry", b"appends_set_expiry", "client_id", b"client_id", "command", b"command", "compaction", b"compaction", "guards_records", b"guards_records", "register_client", b"register_client", "sequence", b"sequence", "set_access", b"set_access", "set_catalogue", b"set_catalogue", "set_feature_level", b"set_feature_level", "short_searches", b"short_searches", "sweep", b"sweep", "transaction", b"transaction", "verdict", b"verdict", "verification", b"verification", "writable", b"writable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["transaction", "register_client", "sweep", "compaction", "verification", "verdict", "set_access", "set_feature_level", "set_catalogue"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
@@ -207,15 +211,21 @@ class Sweep(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     LIMIT_FIELD_NUMBER: _builtins.int
+    STREAMS_LAST_FIELD_NUMBER: _builtins.int
     limit: _builtins.int
+    streams_last: _builtins.bool
+    """Delete expired streams after the other expired records, the shortest stream first. The search
+    for other records passes at most `limit` streams. Feature level 10.
+    """
     def __init__(
         self,
         *,
         limit: _builtins.int = ...,
+        streams_last: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["limit", b"limit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["limit", b"limit", "streams_last", b"streams_last"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -706,7 +716,7 @@ class PutOperation(_message.Message):
     keep_lease: _builtins.bool
     """Keep the lease, or fail with KEY_NOT_FOUND. `lease` must be 0. Feature level 6."""
     drop_index_entries: _builtins.bool
-    """Do not fail with RECORD_OF_COLLECTION. Below feature level 9, the leader clears this field.
+    """Do not fail with RECORD_OF_COLLECTION.
     Versions up to 0.13.0 refuse it with INVALID_ARGUMENT.
     """
     @_builtins.property
@@ -907,7 +917,9 @@ class AppendOperation(_message.Message):
     prefix: _builtins.bytes
     """Not empty. The user needs the permission to write all keys with this prefix."""
     ttl_ms: _builtins.int
-    """The stream expires after this time, in milliseconds. 0: its expiry time does not change."""
+    """The stream expires after this time, in milliseconds. Warning: with 0, it never expires, even
+    if it had an expiry time. Below feature level 10, it keeps that time.
+    """
     max_length: _builtins.int
     """Delete the oldest entries beyond this number. 0: delete none. The operation deletes at most 100
     entries more than it adds, and none of its own transaction.

@@ -88,7 +88,7 @@ def test_there_is_a_flag_for_every_setting(started: list[NodeConfig]) -> None:
         "quota_bytes": "9000000",
         "min_free_bytes": "0",
         "memory_bytes": "1000000000",
-        "max_feature_level": "8",
+        "max_feature_level": "9",
         "log_level": "debug",
         "log_format": "json",
     }
