@@ -222,11 +222,11 @@ def test_the_prefix_none_is_the_default() -> None:
 
 
 def test_wrong_options_are_errors() -> None:
-    with pytest.raises(InvalidArgument, match=r"OPTIONS.*ignore_exc"):
+    with pytest.raises(InvalidArgument, match=r"OPTIONS:\s+ignore_exc"):
         cache_at(ignore_exc=True)
     with pytest.raises(InvalidArgument, match="prefix"):
         cache_at(prefix="a:b")
-    with pytest.raises(InvalidArgument, match=r"OPTIONS.*namespace"):
+    with pytest.raises(InvalidArgument, match=r"OPTIONS:\s+namespace: .*store_namespace"):
         cache_at(namespace="b")
 
 
@@ -249,7 +249,7 @@ def test_an_outage_can_be_ignored(caplog: pytest.LogCaptureFixture) -> None:
 
     assert cache.get_many(["a", "b"]) == {}
     assert cache.has_key("a") is cache.touch("a") is cache.delete("a") is False
-    assert cache.add("a", 1) is cache.add("a", 1, timeout=0) is True
+    assert cache.add("a", 1) is cache.add("a", 1, timeout=0) is False
     cache.delete_many(["a"])
     cache.clear()
     with pytest.raises(ValueError, match="not found"):
@@ -282,6 +282,15 @@ def test_an_outage_does_not_prevent_new_sessions() -> None:
     session.save()
     assert session.session_key
     assert SessionStore(session.session_key).load() == {}
+
+
+def test_a_refused_set_leaves_no_old_value() -> None:
+    cache, values = cache_at(ignore_errors=True), dict.fromkeys(map(str, range(1500)), 4)
+    cache.set_many(values | {"price": 4})
+    with patch.object(KV, "put", side_effect=QuotaExceeded("the disk is full")):
+        cache.set("price", 5)
+        assert len(cache.set_many(dict.fromkeys(values, 5))) == len(values)
+    assert cache.get_many([*values, "price"]) == {}
 
 
 def test_a_full_store_is_still_read(caplog: pytest.LogCaptureFixture) -> None:

@@ -62,8 +62,9 @@ def test_a_small_alias_does_not_shrink_the_namespace_of_a_large_one(tmp_path):
         SESSION_ENGINE="django.contrib.sessions.backends.db",
         KVORUM={"target": tmp_path},
         CACHES={
-            "default": cache | {"OPTIONS": {"max_size": "64MiB"}},
-            "small": cache | {"LOCATION": f"{tmp_path}/.", "OPTIONS": {"max_size": "4MiB"}},
+            "default": cache | {"OPTIONS": {"max_size": "64MiB", "prefix": "django"}},
+            "small": cache
+            | {"LOCATION": f"{tmp_path}/.", "OPTIONS": {"max_size": "4MiB", "prefix": "django"}},
             "apart": cache | {"OPTIONS": {"max_size": "1GiB", "prefix": "apart"}},
         },
     ):

@@ -38,6 +38,7 @@ from kvorum.errors import (
     KvorumError,
     NamespaceNotFound,
     NotAnInteger,
+    QuotaExceeded,
     ResultTooLarge,
 )
 from kvorum.integrations import _evicting_store, _key_patterns
@@ -96,7 +97,7 @@ class CacheStore:
 
     If the store is away, calls raise one of `STORE_IS_AWAY`, and only the first ones wait for their
     timeout. With `ignore_errors`, calls return their result for an empty cache instead, and nothing
-    is stored. The log says when that begins and ends.
+    is stored. The log says when that begins and ends. If the store is full, `set` deletes its keys.
 
     With `max_size`, the entries are in an evicting namespace of this size. Its name is
     `prefix` with "-cache" behind it. If the store uses another namespace than `default`, the name
@@ -233,7 +234,12 @@ class CacheStore:
         encoded = {self._key(key): value for key, value in values.items()}
 
         async def write(kv: KV, key: bytes) -> None:
-            await kv.put(key, encoded[key], ttl=lifetime, type="bytes", timeout=self._timeout)
+            try:
+                await kv.put(key, encoded[key], ttl=lifetime, type="bytes", timeout=self._timeout)
+            except QuotaExceeded:  # The error may be ignored, and the old value must not stay.
+                if self._outage is not None:
+                    await kv.delete(key, timeout=self._timeout)
+                raise
 
         with self._forgetting(values):
             return list(self._each(write, values))

@@ -9,6 +9,6 @@ CACHES = {
     "default": {
         "BACKEND": "kvorum.integrations.django.KvorumCache",
         "LOCATION": os.environ["KVORUM_TARGET"],
-        "OPTIONS": {"call_timeout": 30},
+        "OPTIONS": {"call_timeout": 30, "prefix": "django"},  # the tests share it among aliases
     }
 }

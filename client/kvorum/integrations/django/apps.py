@@ -3,7 +3,7 @@
 from django.apps import AppConfig
 from django.core import checks
 
-from kvorum.integrations.django.checks import check_sessions, check_sizes
+from kvorum.integrations.django.checks import check_aliases, check_sessions, check_sizes
 
 
 class KvorumConfig(AppConfig):  # type: ignore[misc]  # Django has no types
@@ -13,3 +13,4 @@ class KvorumConfig(AppConfig):  # type: ignore[misc]  # Django has no types
     def ready(self) -> None:
         checks.register(check_sessions, checks.Tags.caches)
         checks.register(check_sizes, checks.Tags.caches)
+        checks.register(check_aliases, checks.Tags.caches)

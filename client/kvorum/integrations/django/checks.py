@@ -5,7 +5,7 @@ from typing import Any, Final
 from django import conf
 from django.core import checks
 
-from kvorum.integrations.django.project import sized_caches
+from kvorum.integrations.django.project import accidental_aliases, sized_caches
 
 _ENGINES_WITHOUT_DATABASE: Final = (
     "kvorum.integrations.django_sessions",
@@ -47,3 +47,11 @@ def check_sizes(**_arguments: Any) -> list[Any]:
                 )
             )
     return warnings
+
+
+def check_aliases(**_arguments: Any) -> list[Any]:
+    """Report aliases that share their entries by accident."""
+    return [
+        checks.Error(shared.problem, hint=shared.remedy, id="kvorum.E004")
+        for shared in accidental_aliases()
+    ]
