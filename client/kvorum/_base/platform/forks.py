@@ -12,7 +12,8 @@ channel and its last stream are freed. Therefore:
 
 Rules:
 
-- Closed objects and stored exceptions must not keep references to channels or streams.
+- Closed objects and stored exceptions must not keep references to channels or streams. The frames
+  of a caller that waits can refer to any of these objects.
 - A child never uses or frees an object of its parent that has a thread or a file descriptor.
 - A child detects the fork by its process ID, because uWSGI runs no hooks by default.
 - If gRPC was running nevertheless, the child refuses to connect.

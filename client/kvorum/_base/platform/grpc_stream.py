@@ -30,13 +30,18 @@ class BlockingChannel:
     """A connection for blocking streams. They have one queue of events, and so one lock."""
 
     def __init__(self, channel: grpc.Channel) -> None:
-        self.channel: Final = channel
+        self.channel = channel
         self.lock: Final = RLock()
         self.user: object = None
         """Who has taken the lock last."""
         self.streams = 0
         self.abandoned: Final[list[BlockingStream]] = []
         """Streams that have ended while another one had the lock. Their events may be left."""
+
+    def close(self) -> None:
+        """Close and free the channel, although a thread may still refer to a stream (forks.py)."""
+        self.channel.close()
+        del self.channel
 
 
 class BlockingStream:

@@ -48,6 +48,6 @@ class BlockingChannels:
             shared.streams -= 1
             if not shared.streams:
                 del self._channels[key]
-                shared.channel.close()
+                shared.close()
 
         return BlockingStream(shared, method, metadata, release)

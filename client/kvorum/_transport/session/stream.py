@@ -100,6 +100,8 @@ class SessionStream[C: OutgoingCall]:
         self._stream: SessionRpc = channel.stream_stream(
             METHOD, request_serializer=bytes, response_deserializer=SessionResponse.FromString
         )(metadata=self.metadata)
+        """`run` deletes it at its end. A caller that waits during a fork can still refer to the
+        session, and even an ended RPC keeps gRPC running (forks.py)."""
         self._wake = asyncio.Event()
         self._written_at = 0.0
         self.heard_at = 0.0
@@ -111,7 +113,7 @@ class SessionStream[C: OutgoingCall]:
         """Since when the node owes an answer to calls that this session does not track, such as
         stale reads that went to another node. None after the next message of the node."""
         self._must_write = False
-        self._given_up = False
+        self._given_up = self._has_ended = False
         self._grace: asyncio.TimerHandle | None = None
 
     def submit(self, pending: C) -> None:
@@ -171,7 +173,8 @@ class SessionStream[C: OutgoingCall]:
     def abort(self) -> None:
         """End the stream at once."""
         self._given_up = True
-        self._stream.cancel()
+        if not self._has_ended:
+            self._stream.cancel()
 
     async def run(self) -> Exception | None:
         """Run until the stream ends. Return the reason; None if this side has ended it.
@@ -191,10 +194,12 @@ class SessionStream[C: OutgoingCall]:
             cause = error.with_traceback(None)  # its frames refer to the stream (forks.py)
         finally:
             if self._grace is not None:
-                self._grace.cancel()  # it refers to the stream (forks.py)
+                self._grace.cancel()
+            self._has_ended = True
             self._stream.cancel()
             writer.cancel()
             await asyncio.wait([writer])
+            del self._stream
         return None if self._given_up else cause
 
     def _receive(self, response: SessionResponse) -> None:
