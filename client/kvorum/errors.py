@@ -36,6 +36,7 @@
     ├── LeaseLost               a lease has ended before its block
     ├── StreamGap               the entries after an ID are no longer in the stream
     ├── StreamFailed            the writer of a stream has failed before its end
+    ├── StreamNotFound          a stream that must exist does not
     ├── Unavailable             not applied; the client has retried the call until its timeout
     │   ├── NotLeader           another node is the leader
     │   ├── NoLeader
@@ -316,7 +317,10 @@ class RateLimited(OperationFailed):
 
 
 class StreamEnded(OperationFailed):
-    """The writer of the stream has finished or failed, so the stream accepts no further entries."""
+    """The writer of the stream has finished or failed, so the stream accepts no further entries.
+
+    `StreamReader.next` raises it after the last entry of a complete stream.
+    """
 
     reason = "STREAM_ENDED"
 
@@ -448,6 +452,13 @@ class StreamFailed(KvorumError):
 
     reason = "STREAM_FAILED"
     code = Code.ABORTED
+
+
+class StreamNotFound(KvorumError):
+    """A reader with `must_exist` has found no stream, or its stream has expired or was deleted."""
+
+    reason = "STREAM_NOT_FOUND"
+    code = Code.NOT_FOUND
 
 
 class DecodeError(KvorumError, ValueError):

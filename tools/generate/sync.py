@@ -80,9 +80,23 @@ BLOCKS: Final = {
 }
 """The functions of `kvorum.toolkit` that run these methods of a pattern."""
 
-READ_AHEAD: Final = {"Collection.scan", "Collection.verify", "Expiring.expired", "Stream.read"}
+READ_AHEAD: Final = {"Collection.scan", "Collection.verify", "Expiring.expired"}
 """The iterators whose items are passed to the thread in batches. All others need a round trip for
 each item, or taking an item has an effect."""
+
+_FETCH: Final = (
+    "if self._inner._must_fetch({0}):\n    self._kv.run(lambda _: self._inner._fetch_ahead({0}))\n"
+)
+BODIES: Final = {
+    "StreamReader.next": _FETCH.format("timeout") + "return self._inner._take()",
+    "StreamReader.__anext__": _FETCH.format(None)
+    + "return self._inner._take_in_loop(StopIteration)",
+    "StreamReader.__aiter__": "return self",
+    "StreamReader.begin": "self._kv.run(lambda _: self._inner.begin())",
+    "StreamReader.close": "self._kv.run(lambda _: self._inner.close())",
+}
+"""The statements of methods that differ from their counterparts. A reader waits in the event loop,
+and takes its entries in the calling thread."""
 
 AROUND: Final = {"Queue.run": "stop_or_signals(stop) as flag"}
 """These methods handle signals, which only the calling thread can do. `flag` replaces `stop`."""
@@ -125,7 +139,6 @@ class Translation(ast.NodeTransformer):
 
     def visit_AsyncFunctionDef(self, node: ast.AsyncFunctionDef) -> ast.AST:
         fields = {name: getattr(node, name) for name in node._fields}
-        fields["name"] = NAMES.get(node.name, node.name)
         return self.generic_visit(ast.FunctionDef(**fields))
 
     def _visit(self, node: ast.expr) -> ast.AST:
@@ -139,6 +152,7 @@ class Translation(ast.NodeTransformer):
 def declaration(function: Function, body: str | None = None) -> ast.stmt:
     """Return the function for threads. `body` replaces its statements."""
     translated: ast.FunctionDef = Translation().visit(deepcopy(function))
+    translated.name = NAMES.get(function.name, function.name)
     marks = translated.decorator_list
     translated.decorator_list = [mark for mark in marks if not mentions(mark, "needed_by_commit")]
     if not has_mark(function, "overload"):
@@ -355,7 +369,11 @@ def pattern_class(owner: ast.ClassDef, converted: set[str], given: set[str]) -> 
     body = [
         given_constructor(owner)
         if method.name == "__init__" and owner.name in given
-        else declaration(method, pattern_method(owner, method, converted, given))
+        else declaration(
+            method,
+            BODIES.get(f"{owner.name}.{method.name}")
+            or pattern_method(owner, method, converted, given),
+        )
         for method in methods(owner)
     ]
     has_copy = "def _begin_loading" in ast.unparse(owner)

@@ -89,7 +89,14 @@ if TYPE_CHECKING:
     )
     from kvorum.patterns.rate_limiter import RateDecision, RateDecisions, RateLimiter, RateStanding
     from kvorum.patterns.sessions import Session, SessionPage, SessionStore
-    from kvorum.patterns.stream import Stream, StreamEntry, StreamInfo, StreamWriter, stream_names
+    from kvorum.patterns.stream import (
+        Stream,
+        StreamEntry,
+        StreamInfo,
+        StreamReader,
+        StreamWriter,
+        stream_names,
+    )
 
 _LAZY_NAMES = {
     ".chunked": (),
@@ -117,7 +124,14 @@ _LAZY_NAMES = {
     ),
     ".rate_limiter": ("RateDecision", "RateDecisions", "RateLimiter", "RateStanding"),
     ".sessions": ("Session", "SessionPage", "SessionStore"),
-    ".stream": ("Stream", "StreamEntry", "StreamInfo", "StreamWriter", "stream_names"),
+    ".stream": (
+        "Stream",
+        "StreamEntry",
+        "StreamInfo",
+        "StreamReader",
+        "StreamWriter",
+        "stream_names",
+    ),
 }
 
 __all__ = [
@@ -178,6 +192,7 @@ __all__ = [
     "Stream",
     "StreamEntry",
     "StreamInfo",
+    "StreamReader",
     "StreamWriter",
     "Term",
     "Unique",

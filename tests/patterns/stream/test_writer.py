@@ -2,15 +2,20 @@
 
 import asyncio
 import sys
+from collections.abc import Iterable
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 import kvorum
-from kvorum import KV, Conflict, InvalidArgument, StreamEnded, StreamFailed
+from kvorum import KV, Conflict, InvalidArgument, StreamEnded, StreamFailed, StreamGap, limits
 from kvorum.patterns import Stream
+from kvorum.patterns.stream.layout import OWNER, prefix_of
 from kvorum.testing import advance
+from kvorum_node.group.housekeeping import Housekeeper
 from tests.support.eventually import cancel
 
 
@@ -55,7 +60,7 @@ async def test_a_writer_keeps_max_length(kv: KV) -> None:
     assert [entry.value async for entry in stream.read()] == [17, 18, 19]
 
 
-async def test_a_stream_has_one_writer_in_its_life(kv: KV) -> None:
+async def test_a_stream_has_one_writer_at_a_time_and_none_after_its_end(kv: KV) -> None:
     stream = Stream(kv, "s")
     async with stream.writer() as out:
         with pytest.raises(Conflict, match="has a writer already"):
@@ -87,6 +92,66 @@ async def test_a_cancelled_block_fails_the_stream_after_its_entries(kv: KV) -> N
     assert (await stream.info()).status == "failed"
     with pytest.raises(StreamEnded, match="lost its writer"):
         await stream.append(5)
+
+
+async def fail_after(stream: Stream[Any], values: Iterable[object]) -> None:
+    with suppress(ZeroDivisionError):
+        async with stream.writer() as out:
+            for value in values:
+                await out.append(value)
+            raise ZeroDivisionError
+
+
+@pytest.mark.parametrize("count", [0, 1, 2_100], ids=["empty", "short", "longer than one deletion"])
+async def test_a_writer_begins_a_failed_stream_again(
+    kv: KV, count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "MAX_RANGE_RECORDS", 1_000)
+    stream = Stream(kv, "s")
+    await stream.create()
+    async with stream.read() as early:
+        await fail_after(stream, range(count))
+        earlier = await stream.last(5_000)
+        await fail_after(stream, ["second"])
+        async with stream.writer() as out:
+            await out.append("a")
+            await out.append("b")
+        assert [await anext(early) for _ in range(count)] == earlier
+        with pytest.raises(StreamFailed):
+            await anext(early)
+    for entry in earlier[:3] + earlier[-1:]:
+        with pytest.raises(StreamGap):
+            await anext(stream.read(after=entry.id))
+    assert [entry.value async for entry in stream.read()] == ["a", "b"]
+    assert len(await kv.list()) == 3
+
+
+@pytest.mark.parametrize("must_exist", [False, True])
+async def test_a_reader_notices_a_writer_that_replaces_an_expired_one(
+    kv: KV, must_exist: bool
+) -> None:
+    """No sweep has deleted the record of the first writer."""
+    stream, prefix = Stream(kv, "s"), prefix_of("s")
+    with patch.object(Housekeeper, "_sweep", return_value=None):
+        await kv.atomic().append(prefix, "old", status="writing").put(prefix + OWNER, 1).commit()
+        reader = stream.read(must_exist=must_exist)
+        assert (await anext(reader)).value == "old"
+        await kv.touch(prefix + OWNER, 0.001)
+        await asyncio.sleep(0.002)
+        async with stream.writer() as out:
+            await out.append("new")
+    with pytest.raises(StreamFailed):
+        await anext(reader)
+
+
+async def test_one_of_several_writers_begins_a_failed_stream_again(kv: KV) -> None:
+    stream = Stream(kv, "s")
+    await fail_after(stream, ["old"])
+    async with AsyncExitStack() as blocks:
+        entering = (blocks.enter_async_context(stream.writer()) for _ in range(5))
+        outcomes = await asyncio.gather(*entering, return_exceptions=True)
+        assert sorted(type(one).__name__ for one in outcomes) == [*["Conflict"] * 4, "StreamWriter"]
+    assert [entry async for entry in stream.read()] == []
 
 
 @pytest.mark.parametrize("how", ["deleted", "expired"])

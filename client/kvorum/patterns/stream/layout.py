@@ -8,15 +8,18 @@ stream:NAME:{HASH}:state    the first and the last number, and the status. It ha
 import re
 from datetime import datetime
 from hashlib import sha256
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 from kvorum import keys
 from kvorum.codecs import codec_of, decode_value, encode_key
 from kvorum.entry import Entry
+from kvorum.kv import KV
 
 ROOT: Final = "stream:"
 OWNER: Final = "owner"
 STATE: Final = "state"
+
+type Status = Literal["open", "writing", "ended", "failed"]
 
 _JSON: Final = codec_of("json")
 _DIGITS: Final = 19
@@ -54,6 +57,19 @@ def numbers_of(state: Entry[bytes]) -> range:
     return range(fields["first"], fields["last"] + 1)
 
 
+async def read_state(
+    kv: KV, prefix: str, timeout: float | None = None
+) -> tuple[Entry[bytes] | None, Status, int]:
+    """Return the state, the status and their revision. A stream without a state counts as open."""
+    owner, key = prefix + OWNER, prefix + STATE
+    page = await kv.list(start=owner, end=key + "\0", type="bytes", timeout=timeout)
+    found = {record.key: record for record in page}
+    status: Status = fields_of(found[key])["status"] if key in found else "open"
+    if status == "writing" and owner not in found:
+        status = "failed"
+    return found.get(key), status, page.revision
+
+
 class Position(NamedTuple):
     """The parts of an ID. The commit tells apart the entries of streams with the same name."""
 
@@ -65,6 +81,10 @@ class Position(NamedTuple):
     @classmethod
     def of(cls, revision: int, at: datetime, number: int) -> Position:
         return cls(revision, round(at.timestamp() * 1000), number)
+
+    @classmethod
+    def of_record(cls, record: Entry[bytes], number: int) -> Position:
+        return cls(record.revision, round(record.updated_at.timestamp() * 1000), number)
 
     @classmethod
     def parse(cls, id: str) -> Position | None:

@@ -15,10 +15,13 @@ from typing import Any, Final, Self
 from kvorum import limits
 from kvorum.atomic import Atomic
 from kvorum.codecs import Codec, encode_value
+from kvorum.entry import Entry
 from kvorum.errors import (
     Conflict,
     InvalidArgument,
     KvorumError,
+    RangeTooLarge,
+    StreamEnded,
     StreamFailed,
 )
 from kvorum.kv import KV
@@ -26,7 +29,10 @@ from kvorum.patterns.shared.leases import Lease
 from kvorum.patterns.stream.layout import (
     OWNER,
     STATE,
+    entry_key,
+    numbers_of,
     prefix_of,
+    read_state,
 )
 from kvorum.toolkit import (
     clean_up,
@@ -49,8 +55,10 @@ class StreamWriter[T]:
     Leaving the block stores all entries and ends the stream, so its readers finish. If the block
     raises, or its process dies, the readers get `StreamFailed` after the stored entries.
 
-    A stream can have only one writer in its life. Entering the block raises `Conflict` while the
-    stream has another writer, and `StreamEnded` afterwards. To begin again, delete the stream.
+    If an earlier writer has failed, entering the block deletes its entries and begins the stream
+    again, so a job can run again. A reader of the earlier attempt gets an error, and never an entry
+    of the new one. Entering the block raises `Conflict` while the stream has another writer, and
+    `StreamEnded` if a writer has completed it.
     """
 
     def __init__(
@@ -99,10 +107,8 @@ class StreamWriter[T]:
             raise InvalidArgument("a writer has only one block: call writer() again")
         lease = self._lease = Lease(self._kv, self._prefix + OWNER, self._lease_seconds)
         await lease.end_with_process()
-        begin = self._kv.atomic().check(lease.key, exists=False)
-        lease.write_to(begin.append(self._prefix, **self._options, status="writing"))
         try:
-            await begin.commit()
+            await self._begin(lease)
         except BaseException as error:
             if isinstance(error, KvorumError) and not error.maybe_applied:
                 lease.forget()
@@ -128,6 +134,45 @@ class StreamWriter[T]:
             await clean_up(self._kv, self._finish(self._lease, is_complete=kind is None))
         if kind is None and self._error is not None:
             raise self._error
+
+    async def _begin(self, lease: Lease) -> None:
+        """Become the owner. The same transaction replaces a failed stream by an empty one."""
+        failed: Entry[bytes] | None = None
+        while True:
+            change = self._kv.atomic().check(lease.key, exists=False)
+            if failed is not None:
+                change.check(failed.key, revision=failed.revision).delete(failed.key)
+                change.delete_range(**self._entries_of(failed))
+            lease.write_to(change.append(self._prefix, **self._options, status="writing"))
+            try:
+                await change.commit()
+            except StreamEnded:
+                state, status, _ = await read_state(self._kv, self._prefix)
+                if status == "ended":
+                    raise
+                failed = state if status == "failed" else None
+            except RangeTooLarge:
+                if failed is None:
+                    raise
+                await self._delete_entries(failed)
+            except Conflict as error:
+                if error.key == lease.key:
+                    raise
+                failed = None
+            else:
+                return
+
+    async def _delete_entries(self, failed: Entry[bytes]) -> None:
+        """Delete the entries of a failed stream in parts, unless its state changes."""
+        while True:
+            change = self._kv.atomic().check(failed.key, revision=failed.revision)
+            change.delete_range(**self._entries_of(failed), limit=_BATCH_ENTRIES).otherwise()
+            if not any((await change.commit()).results):
+                return
+
+    def _entries_of(self, state: Entry[bytes]) -> dict[str, Any]:
+        start = entry_key(self._prefix, numbers_of(state).start)
+        return {"start": start, "end": self._prefix + "1"}
 
     async def _send(self, lease: Lease) -> None:
         try:

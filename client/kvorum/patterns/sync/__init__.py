@@ -65,7 +65,7 @@ if TYPE_CHECKING:
     from kvorum.patterns.sync.queue import Job, Queue, queue_names
     from kvorum.patterns.sync.rate_limiter import RateLimiter
     from kvorum.patterns.sync.sessions import SessionStore
-    from kvorum.patterns.sync.stream import Stream, StreamWriter, stream_names
+    from kvorum.patterns.sync.stream import Stream, StreamReader, StreamWriter, stream_names
 __all__ = [
     "BatchEntries",
     "BatchProgress",
@@ -124,6 +124,7 @@ __all__ = [
     "Stream",
     "StreamEntry",
     "StreamInfo",
+    "StreamReader",
     "StreamWriter",
     "Term",
     "Unique",
@@ -157,6 +158,6 @@ if not TYPE_CHECKING:
             ".queue": ["Job", "Queue", "queue_names"],
             ".rate_limiter": ["RateLimiter"],
             ".sessions": ["SessionStore"],
-            ".stream": ["Stream", "StreamWriter", "stream_names"],
+            ".stream": ["Stream", "StreamReader", "StreamWriter", "stream_names"],
         },
     )

@@ -1,9 +1,7 @@
 """`kvorum stream`: appends, reads and follows the entries of a `Stream`, and finds streams."""
 
-from collections.abc import AsyncGenerator
-from contextlib import aclosing
 from itertools import batched
-from typing import Annotated, Any, Final, cast
+from typing import Annotated, Any, Final
 
 import typer
 
@@ -186,8 +184,7 @@ async def _print_after(
 ) -> None:
     """Print the entries up to the ID `until`, or else to the end of the stream."""
     end = Position.parse(until or "")
-    entries = cast("AsyncGenerator[StreamEntry[bytes]]", stream.read(after=after))
-    async with aclosing(entries):
+    async with stream.read(after=after) as entries:
         async for entry in entries:
             _print_entry(entry, as_json=as_json)
             if end and (Position.parse(entry.id) or end) >= end:
