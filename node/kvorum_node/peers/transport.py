@@ -54,6 +54,7 @@ from kvorum_node.peers.round_trips import RoundTrips
 from kvorum_node.peers.security import PeerSecurity
 from kvorum_node.raft.messages import (
     AppendEntries,
+    AppendEntriesReply,
     Heartbeat,
     HeartbeatReply,
     Message,
@@ -194,7 +195,9 @@ class Transport:
             lane = self._lanes.get((node_of(message.recipient), isinstance(message, AppendEntries)))
             if lane is not None:
                 lane.put(group, message)
-                if not (isinstance(message, HeartbeatReply) and message.may_wait):
+                if not (
+                    isinstance(message, HeartbeatReply | AppendEntriesReply) and message.may_wait
+                ):
                     self._filled[lane] = None
 
     def flush(self) -> None:

@@ -47,12 +47,15 @@ def on_append_entries(raft: Raft, role: Follower, message: AppendEntries) -> Non
         _raise_if_diverged(raft, message)
         _accept(raft, message.sender, log.committed)
     elif log.matches(message.previous):
+        committed_before = log.committed
         last = log.append_missing(message.previous.index, message.entries)
         role.held.size_bytes += sum(len(entry.data) for entry in message.entries)
         # The log may have entries after `last` that this leader does not have.
         _commit(raft, role, min(message.commit, last))
         follower_reads.commit(raft, role)
-        _accept(raft, message.sender, last)
+        # The leader has only announced a commit. A reply would delay the changes for the watches.
+        is_notice = not message.entries and committed_before < last <= message.commit
+        _accept(raft, message.sender, last, may_wait=is_notice and raft.demand is Demand.WATCHES)
     else:
         _raise_if_diverged(raft, message)
         raft.promise(
@@ -150,7 +153,9 @@ def _record_contact(raft: Raft, role: Follower, leader: NodeId) -> None:
     role.elapsed = raft.ticks_since_leader = 0
 
 
-def _accept(raft: Raft, leader: NodeId, index: Index) -> None:
+def _accept(raft: Raft, leader: NodeId, index: Index, *, may_wait: bool = False) -> None:
     raft.promise(
-        AppendEntriesReply(sender=raft.node, recipient=leader, term=raft.term, index=index)
+        AppendEntriesReply(
+            sender=raft.node, recipient=leader, term=raft.term, index=index, may_wait=may_wait
+        )
     )

@@ -64,6 +64,9 @@ class AppendEntriesReply(Message):
     index: Index
     hint: Position | None = None
 
+    may_wait: bool = field(default=False, compare=False, repr=False)
+    """Tells the host of the sender that it may hold this reply back until its next message."""
+
 
 @immutable
 class InstallSnapshot(Message):

@@ -21,9 +21,12 @@ from kvorum_node.services.running_calls import RunningCalls
 from kvorum_node.services.sampling import Sample
 from kvorum_node.services.session import ServerSession
 from kvorum_node.services.unary import METHODS, UnaryCalls
+from kvorumpb.v1.kv_pb2 import Leadership
 
 SERVICE = "kvorumpb.v1.KV"
-
+INVITED_SESSIONS = 8
+"""Only so many sessions get `Leadership.invites_watches`. The watches of further clients spread
+over all nodes, because the leader alone would have to send each change to all of them."""
 
 logger = logging.getLogger("kvorum.node")
 
@@ -34,6 +37,7 @@ class KvService:
         self.running: Final = RunningCalls()
         self.samples: Final[list[Sample]] = []
         """The running samples, which the Cluster service adds and removes."""
+        self._open_sessions = 0
         self._forwarder = Forwarder(node)
         self._unary = UnaryCalls(node, self._forwarder, self.running, self.samples)
 
@@ -63,10 +67,13 @@ class KvService:
             self._forwarder if forwards else None,
             samples=self.samples,
         )
+        is_invited = self._open_sessions < INVITED_SESSIONS
 
         def announce() -> None:
+            leadership = Leadership(invites_watches=is_invited)
             try:
-                session.announce(self._node.announcer.leadership(group, caller))
+                leadership.MergeFrom(self._node.announcer.leadership(group, caller))
+                session.announce(leadership)
             except NamespaceNotFound as dropped:
                 session.end(dropped)
 
@@ -75,6 +82,7 @@ class KvService:
         if is_of_peer:
             self.running.peer_sessions.add(session)
         error: BaseException | None = None
+        self._open_sessions += 1
         try:
             async with asyncio.TaskGroup() as tasks:
                 writer = tasks.create_task(session.write())
@@ -97,6 +105,7 @@ class KvService:
         except* NamespaceNotFound as ended:
             error = ended.exceptions[0]
         finally:
+            self._open_sessions -= 1
             self.running.peer_sessions.discard(session)
             unsubscribe()
             session.close()

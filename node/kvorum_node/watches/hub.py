@@ -62,6 +62,8 @@ iterations of the event loop to accept one call, so long iterations would keep n
 _MIN_PAUSE_SECONDS: Final = 0.0015
 _MAX_PAUSE_SECONDS: Final = 0.048
 """The maximum is a power of two times the minimum, so that all pauses can end at common times."""
+_FEW_STREAMS: Final = 16
+"""With more active streams, all of them pause, because messages at common times cost less."""
 _TIMER_SECONDS: Final = 0.001
 """How much too early a timer may fire."""
 
@@ -405,6 +407,11 @@ class WatchHub:
         while pause < min(len(active) * _MIN_PAUSE_SECONDS, _MAX_PAUSE_SECONDS):
             pause *= 2
         return ((now + _TIMER_SECONDS) // pause + 1) * pause
+
+    @property
+    def is_calm(self) -> bool:
+        """Whether few streams were active at the last call of `next_message_time`."""
+        return len(self._active_streams) <= _FEW_STREAMS
 
     @property
     def count(self) -> int:

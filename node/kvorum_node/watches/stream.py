@@ -3,6 +3,10 @@
 A message is created when the client can receive it. The watches take turns, so that a busy watch
 does not delay the others. The stream only reads more requests while the client reads the responses.
 
+After a message, the stream pauses to collect changes. If its pauses collect nothing, as when a
+writer waits for the reader, they only delay the changes. The stream then leaves out more and more
+of them, unless the node has many active streams.
+
 A message counts in the node's budget until the next one is requested. While memory is short,
 messages are small, and a stream with a larger change waits for its turn.
 
@@ -59,8 +63,30 @@ _REVISION_BYTES: Final = 256
 ACTIVE_SECONDS: Final = 0.1
 """A stream or a watch is quiet if it has sent nothing for this time."""
 
+_MAX_SKIPPED_PAUSES: Final = 63
+"""After this many messages without a pause, a stream tries one again."""
+
 MEMORY_SECONDS = limits.MAX_CALL_TIMEOUT_MS / 1000
 """A watch that has waited this long for memory ends with Overloaded."""
+
+
+class _Pauses:
+    """Counts how many pauses a stream leaves out. The number doubles with each useless pause."""
+
+    __slots__ = ("_left", "_skipped")
+
+    def __init__(self) -> None:
+        self._skipped = self._left = 0
+
+    def may_skip(self, updates: int, *, after_pause: bool) -> bool:
+        """Count a message with so many updates. Return whether the next may follow at once."""
+        if updates > 1:
+            self._skipped = self._left = 0
+        elif after_pause:
+            self._skipped = self._left = min(2 * self._skipped + 1, _MAX_SKIPPED_PAUSES)
+        elif self._left:
+            self._left -= 1
+        return self._left > 0
 
 
 class WatchStream:
@@ -97,6 +123,7 @@ class WatchStream:
         self._by_interval: dict[int, dict[Watch, None]] = {}
         self._timers: dict[int, asyncio.TimerHandle] = {}
         self._next_message_time = 0.0
+        self._pauses = _Pauses()
         self._filled_at = 0.0
         """When the last message was created."""
         self._hurry = asyncio.Event()
@@ -137,18 +164,22 @@ class WatchStream:
     async def next(self) -> WatchResponse | None:
         """The next message, as soon as there are updates. None if the stream has ended."""
         loop = asyncio.get_running_loop()
+        has_paused = False
         while True:
             self.memory.release()
             if (wait := self._next_message_time - loop.time()) > 0 and not self.is_closed:
                 await self._collect(wait)
+                has_paused = True
             while self._hub.sending.is_spent:  # noqa: ASYNC110 - until an iteration has time
                 await asyncio.sleep(0)
             self._filled_at = loop.time()
             with self._hub.sending, stalls:
                 response = self._fill()
             if response.updates or response.reports:
+                may_skip = self._pauses.may_skip(len(response.updates), after_pause=has_paused)
                 if not (self._ready or self._notices):  # Otherwise the next message is ready.
-                    self._next_message_time = self._hub.next_message_time(self)
+                    until = self._hub.next_message_time(self)
+                    self._next_message_time = 0 if may_skip and self._hub.is_calm else until
                 return response
             if self.is_closed:
                 return None

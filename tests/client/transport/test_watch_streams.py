@@ -14,7 +14,7 @@ from kvorum._transport.cluster import watches as cluster_watches
 from kvorum._transport.cluster.watch_feed import ClusterFeed
 from kvorum.errors import NoLeader, NoNodeReachable, Overloaded
 from kvorum.patterns import FeatureFlags
-from tests.support.client.backends import watches_of
+from tests.support.client.backends import leader_session, watches_of
 from tests.support.client.fake_server import silent, target_of
 from tests.support.client.fake_watches import (
     WatchingNode,
@@ -51,6 +51,44 @@ async def test_all_watches_share_a_stream_and_resume_with_few_attempts(
             await eventually(lambda: n1.open_watches == 30)
             await watches.pop().close()
             await eventually(lambda: (n1.open_streams, n1.open_watches) == (1, 29))
+
+
+@pytest.mark.parametrize("is_invited", [True, False])
+async def test_watches_begin_at_the_leader_if_it_invites_them_and_leave_it_if_it_refuses(
+    is_invited: bool,
+) -> None:
+    async with WatchingNode("n1") as n1, WatchingNode("n2") as n2:
+        n1.lead(term=1)
+        n1._leadership.invites_watches = is_invited
+        n2.follow(n1, term=1)
+        async with kvorum.open(target_of(n1, n2), timeout=DEADLINE_SECONDS) as kv:
+            for _ in range(30):
+                async with kv.watch():
+                    pass
+            assert bool(n2.begins) != is_invited
+            n1.watch_script = lambda _: [Overloaded("full")]
+            async with kv.watch():
+                assert n2.open_watches
+
+
+async def test_a_node_invites_the_watches_of_its_first_sessions(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvorum_node.services.kv.INVITED_SESSIONS", 2)
+
+    async def is_invited(stack: AsyncExitStack) -> bool:
+        kv = await stack.enter_async_context(kvorum.open(node.address, timeout=DEADLINE_SECONDS))
+        await kv.get("a")
+        return bool(leader_session(kv).leadership.invites_watches)
+
+    async with returning_node(tmp_path) as node:
+        async with AsyncExitStack() as stack:
+            assert [await is_invited(stack) for _ in range(3)] == [True, True, False]
+        async with asyncio.timeout(DEADLINE_SECONDS):
+            while True:  # The node notices a little later that the sessions have ended.
+                async with AsyncExitStack() as stack:
+                    if await is_invited(stack):
+                        break
 
 
 async def test_the_watches_that_a_node_refuses_use_a_second_stream() -> None:

@@ -15,8 +15,8 @@ from kvorum_node.group.group import Group
 from kvorum_node.group.newest_state import wait_for_newest_state
 from kvorum_node.group.timing import Timing
 from kvorum_node.peers import transport
-from kvorum_node.raft.messages import AppendEntriesReply, Heartbeat, HeartbeatReply
-from kvorum_node.raft.types import Demand, GroupId, NodeId
+from kvorum_node.raft.messages import AppendEntries, AppendEntriesReply, Heartbeat, HeartbeatReply
+from kvorum_node.raft.types import Demand, Entry, EntryKind, GroupId, NodeId, Position
 from kvorumpb.v1.kv_pb2 import Call, PutRequest
 from kvorumpb.v1.raft_pb2 import PeerMessage
 from tests.support.eventually import eventually
@@ -71,6 +71,22 @@ def test_only_the_reply_to_a_leader_that_waits_for_nothing_may_wait() -> None:
         follower.raft.demand = demand
         [reply] = follower.ask(replace(beats[0], commit=0))
         assert reply.may_wait is (demand is Demand.NONE)
+
+
+def test_a_follower_with_watches_may_hold_back_only_its_first_reply_to_a_commit() -> None:
+    for demand in Demand:
+        follower = Host(node=2, voters=3)
+        follower.raft.demand = demand
+        last = follower.raft.log.last_index
+        entry = Entry(last + 1, 1, EntryKind.NOOP, b"")
+        previous = Position(last, follower.raft.log.term(last))
+        append = AppendEntries(
+            sender=1, recipient=2, term=1, previous=previous, entries=(entry,), commit=last
+        )
+        probe = replace(append, previous=Position(entry.index, 1), entries=())
+        commit = replace(probe, commit=entry.index)
+        replies = [follower.ask(message)[0] for message in (append, probe, commit, commit)]
+        assert [one.may_wait for one in replies] == [False, False, demand is Demand.WATCHES, False]
 
 
 async def test_a_turn_costs_nothing_for_groups_without_input(

@@ -3,6 +3,7 @@
 import asyncio
 import random
 from collections import defaultdict
+from unittest.mock import patch
 
 import pytest
 
@@ -85,6 +86,29 @@ async def test_a_quiet_watch_does_not_wait_for_a_busy_stream(
     await client.begin(2, key=b"quiet")
     await client.read()
     await client.read_until(write(machine, put(b"quiet")), 2)
+
+
+@pytest.mark.parametrize(
+    ("changes_per_message", "other_streams", "expected"), [(1, 0, 6), (2, 0, 100), (1, 16, 100)]
+)
+async def test_a_stream_leaves_out_the_pauses_that_collect_nothing(
+    machine: Machine, hub: WatchHub, changes_per_message: int, other_streams: int, expected: int
+) -> None:
+    client, others = shared_client(hub), [hub.open_stream() for _ in range(other_streams)]
+    loop = asyncio.get_running_loop()
+    with (
+        patch.object(loop, "time", return_value=loop.time()),
+        patch.object(client.stream, "_collect") as pauses,
+    ):
+        for other in others:
+            hub.next_message_time(other)
+        await client.begin(key=b"a")
+        await client.read()
+        for _ in range(100):
+            for _ in range(changes_per_message):
+                write(machine, put(b"a"))
+            await client.stream.next()
+    assert pauses.await_count == expected
 
 
 async def test_a_watch_that_waits_for_its_revision_shows_a_sign_of_life(hub: WatchHub) -> None:

@@ -1,5 +1,6 @@
 """Appends to one stream, and their delivery to readers, in kvorum, Redis Streams and etcd.
 
+    put         one put at a time, for comparison with `delivery`
     appends     eight writers each wait for the commit of an entry, and then append the next one
     tokens      one writer appends as fast as a reader gets the entries. kvorum uses `writer()`, and
                 the others wait for each entry
@@ -41,6 +42,7 @@ type Notify = Callable[[], object]
 
 @dataclass(frozen=True, slots=True)
 class Client:
+    put: Callable[[str, bytes], Awaitable[object]]
     append: Callable[[str, bytes], Awaitable[object]]
     follow: Callable[[str, int, Notify], Awaitable[object]]
     """Runs this many readers of a stream from its beginning. Each calls the function per entry."""
@@ -52,6 +54,7 @@ def of_kvorum(kv: kvorum.KV) -> Client:
             notify()
 
     return Client(
+        kv.put,
         lambda name, value: Stream(kv, name, ttl=3600).append(value),
         lambda name, readers, notify: asyncio.gather(*(read(name, notify) for _ in range(readers))),
     )
@@ -67,12 +70,16 @@ def of_redis(redis: Any) -> Client:
                     notify()
 
     return Client(
+        redis.set,
         lambda name, value: redis.xadd(name, {"v": value}),
         lambda name, readers, notify: asyncio.gather(*(read(name, notify) for _ in range(readers))),
     )
 
 
 def of_etcd(channel: grpc.aio.Channel) -> Client:
+    put = channel.unary_unary(
+        "/etcdserverpb.KV/Put", pb.PutRequest.SerializeToString, pb.PutResponse.FromString
+    )
     txn = channel.unary_unary(
         "/etcdserverpb.KV/Txn", pb.TxnRequest.SerializeToString, pb.TxnResponse.FromString
     )
@@ -105,7 +112,9 @@ def of_etcd(channel: grpc.aio.Channel) -> Client:
             for _ in reply.events:
                 notify()
 
-    return Client(append, follow)
+    return Client(
+        lambda key, value: put(pb.PutRequest(key=key.encode(), value=value)), append, follow
+    )
 
 
 class Arrivals:
@@ -211,6 +220,7 @@ def scenario(
                 redis = import_module("redis.asyncio").from_url(address, protocol=2, **settings)
                 client = of_redis(await enter(redis))
         for size, value in ((size, bytes(number)) for size, number in SIZES.items()):
+            yield f"put, {size}", await timed(partial(client.put, "put", value), servers, seconds)
             append = partial(client.append, f"appends {size}", value)
             yield f"appends, {size}", await timed(append, servers, seconds, in_flight=WRITERS)
             for some, entries in ((1, 100), (1, 1), (readers, 1)):

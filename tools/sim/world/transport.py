@@ -11,6 +11,7 @@ from kvorum_node.group.snapshots.stream import Chunk, Header, Incomplete
 from kvorum_node.peers import wire
 from kvorum_node.raft.messages import (
     AppendEntries,
+    AppendEntriesReply,
     Heartbeat,
     HeartbeatReply,
     Message,
@@ -64,7 +65,7 @@ class Transport:
             # With one group, each message travels alone, so that it can be lost or late alone.
             is_combined = self._around.plan.has_namespaces
             letter = isinstance(message, AppendEntries) if is_combined else len(self._held)
-            if isinstance(message, HeartbeatReply) and message.may_wait:
+            if isinstance(message, HeartbeatReply | AppendEntriesReply) and message.may_wait:
                 held = self._waiting.setdefault(node_of(message.recipient), [])
             else:
                 held = self._held.setdefault((node_of(message.recipient), letter), [])

@@ -1190,6 +1190,7 @@ class Leadership(_message.Message):
     READ_FROM_FIELD_NUMBER: _builtins.int
     GROUP_FIELD_NUMBER: _builtins.int
     DIRECTORIES_FIELD_NUMBER: _builtins.int
+    INVITES_WATCHES_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """Increases with every election. Of two different answers, the one with the higher term is
     newer.
@@ -1210,6 +1211,10 @@ class Leadership(_message.Message):
     """
     group: _builtins.int
     """The group of the stream, whose term and leader these are."""
+    invites_watches: _builtins.bool
+    """The node had few other sessions when this one began. While it is the leader, the client should
+    begin its watches there, because a follower learns of each commit one message later.
+    """
     @_builtins.property
     def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """host:port of all members of the cluster. A client that remembers them finds the cluster
@@ -1235,10 +1240,11 @@ class Leadership(_message.Message):
         read_from: _builtins.str = ...,
         group: _builtins.int = ...,
         directories: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        invites_watches: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "cluster_id", b"cluster_id", "directories", b"directories", "group", b"group", "leader", b"leader", "members", b"members", "read_from", b"read_from", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "cluster_id", b"cluster_id", "directories", b"directories", "group", b"group", "invites_watches", b"invites_watches", "leader", b"leader", "members", b"members", "read_from", b"read_from", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
