@@ -209,7 +209,8 @@ def open(
             thread-safe function that returns it.
         history: how long earlier revisions can be read and watched, in seconds or as a timedelta,
             at least one second. During this time, a store keeps every value that was replaced or
-            deleted. Clusters ignore this argument: their nodes have the setting `history_seconds`.
+            deleted. The default of one hour gives way when its space is needed. Another one stays.
+            Clusters ignore this argument: their nodes have the setting `history_seconds`.
             In a shared directory, the longest history of all processes applies.
             `math.inf` keeps the history until `KV.compact` deletes it.
         exclusive: only for an embedded store on disk: refuse other processes. By default, all

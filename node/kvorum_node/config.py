@@ -233,14 +233,15 @@ class NodeConfig(BaseModel):
     """How long old revisions remain readable.
 
     History compaction deletes older MVCC revisions, so reads and watches can no longer begin there.
-    Larger values need more disk space. The setting of the leader applies, so all nodes should have
-    the same one (docs/operations/disk-space.md#history)."""
+    The default history gives way when its space is needed. A value that you set is kept even if
+    writes must be refused. The setting of the leader applies, so all nodes should have the same
+    one (docs/operations/disk-space.md#history)."""
 
     quota_bytes: Bytes = Field(default=0, ge=0)
     """Refuse writes above this size of all data. 0 is no limit.
 
     The size is that of log and state together. The quota must be at least twice `log_max_bytes`.
-    Writes work again when deletes and compaction have freed space
+    Writes continue while a majority of the nodes is below its limits
     (docs/operations/disk-space.md)."""
 
     min_free_bytes: Bytes = Field(default=MIN_FREE_BYTES, ge=0)

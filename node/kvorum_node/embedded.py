@@ -157,6 +157,7 @@ class EmbeddedNode(EmbeddedGroup):
                 timing=Timing(),
                 log_max_bytes=_LOG_MAX_BYTES,
                 history_seconds=history_seconds,
+                is_history_binding=history_seconds != limits.DEFAULT_HISTORY_SECONDS,
                 bounds=Bounds(min_free_bytes=MIN_FREE_BYTES),
                 max_feature_level=levels.OLDEST,  # See Group.allows.
                 environment=Environment(wall_ms=wall_clock.read_ms),

@@ -70,6 +70,7 @@ class Node:
         log_max_entries: int = LOG_MAX_ENTRIES,
         verify_interval_seconds: float = 0.0,
         history_seconds: float = limits.DEFAULT_HISTORY_SECONDS,
+        is_history_binding: bool = False,
         bounds: Bounds = Bounds(),  # noqa: B008 - it is frozen
         snapshot_rate_bytes: int = SNAPSHOT_BYTES_PER_SECOND,
         peer_port: int = 0,
@@ -90,6 +91,7 @@ class Node:
             log_max_bytes, log_max_entries: see Driver.
             verify_interval_seconds: how often the members compare their states; 0 is never.
             history_seconds: how long old revisions remain readable.
+            is_history_binding: whether the history stays even if writes must be refused.
             bounds: the limits for disk space.
             snapshot_rate_bytes: how fast the files of all snapshots and backups are sent.
             peer_port: the port on which every member listens for its peers; 0: that of its address.
@@ -109,7 +111,7 @@ class Node:
         self.security = security
         self.is_secured = security is not None and not security.is_optional
         """Whether all connections use TLS, so that callers can send tokens."""
-        self._history_seconds = history_seconds
+        self._history_seconds, self._is_history_binding = history_seconds, is_history_binding
         self._verify_interval_seconds = verify_interval_seconds
         report = Report.of_this_version(max_feature_level)
         self.log_times = LogTimes(lambda: self.driver.groups)
@@ -225,6 +227,7 @@ class Node:
             addresses,
             self._shared,
             history_seconds=self._history_seconds,
+            is_history_binding=self._is_history_binding,
             verify_interval_seconds=self._verify_interval_seconds,
             owner=self,
             member=member,
@@ -322,6 +325,9 @@ class Node:
     def load(self, member: NodeId) -> float:
         return self.reports.load(member)
 
+    def spare_bytes(self, member: NodeId) -> int | None:
+        return self.reports.spare_bytes(member)
+
     def _make_transport(self, peer_port: int, report: Report) -> Transport:
         return Transport(
             self.storage.identity,
@@ -361,10 +367,11 @@ class Node:
             str(self),
             self.storage,
             bounds,
-            changed=self._log_alarms,
+            changed=self._on_alarms_changed,
             over_quota=self._over_quota,
             complete=self._complete_groups,
             has_backup=lambda: bool(self._shared.exports),
+            waste=lambda: sum(one.waste.size_bytes() for one in self.replicas.values()),
         )
 
     def _join_heartbeats(self, clock: int) -> None:
@@ -501,12 +508,12 @@ class Node:
         log_time_ms = group.now_ms() if group.leads else 0
         return PeerNotice(alarms=self.space_monitor.alarms, log_time_ms=log_time_ms)
 
-    def _log_alarms(self) -> None:
-        if self.space_monitor.alarms:
-            for alarm in self.space_monitor.alarms:
-                logger.warning("%s: writes are refused until there is enough space", alarm.message)
-        else:
+    def _on_alarms_changed(self) -> None:
+        for alarm in self.space_monitor.alarms:
+            logger.warning("%s. Writes are refused unless a majority has room", alarm.message)
+        if not self.space_monitor.alarms:
             logger.info("%s has enough space again", self)
+        self._disk_monitor.on_alarms_changed()
 
     @property
     def missing_members(self) -> Mapping[NodeId, str]:

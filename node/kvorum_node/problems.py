@@ -2,7 +2,7 @@
 
 Each problem appears in the log, in `kvorum status`, in the console, and in the metric behind the
 alert KvorumNodeProblem. docs/reference/metrics.md says what to do about each kind. Unlike an
-alarm (requests/space.py), a problem does not make the cluster refuse writes.
+alarm (requests/space.py), a problem never makes the cluster refuse writes.
 """
 
 import logging

@@ -137,7 +137,7 @@ def test_a_rollback_returns_to_the_first_settings(plane: ControlPlane, release: 
     voters, pods = release.until_complete(), release.uids()
     plane.must(f"helm rollback kvorum 2 {WAIT}")
     assert set(release.uids()).isdisjoint(pods)
-    assert release.execute("printenv KVORUM_HISTORY_SECONDS") == "3600\n"
+    assert "KVORUM_HISTORY_SECONDS" not in release.execute("printenv")
     assert release.until_complete() == voters
 
 

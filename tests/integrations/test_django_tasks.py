@@ -33,7 +33,7 @@ from kvorum.integrations.django.tasks.testing import temporary_store
 from kvorum.integrations.shared_store import close_shared_stores
 from kvorum.patterns.permissions import prefixes
 from kvorum.patterns.sync import Queue
-from kvorum_node.requests.space import Quota, Shortage
+from kvorum_node.requests.shortage import Quota, Shortage
 from tests.integrations import django_site
 from tests.support.node.secured import secured_node
 from tests.support.polling import wait_for

@@ -197,7 +197,10 @@ class FullStore:
         await until(f"the {name} are done", is_empty, RECOVERY_SECONDS)
 
     async def _has_headroom_ended(self) -> bool:
-        return any(not alarm.has_headroom for one in await self._statuses() for alarm in one.alarms)
+        alarms = [alarm for one in await self._statuses() for alarm in one.alarms]
+        return any(not alarm.has_headroom for alarm in alarms) and not any(
+            alarm.majority_has_room for alarm in alarms
+        )
 
     async def _statuses(self) -> list[GetStatusResponse]:
         await asyncio.sleep(POLL_SECONDS)

@@ -55,7 +55,6 @@ toolResources: {}
 # listen to "[::]:7100" and admin_listen to "[::]:7180".
 settings:
   log_format: json
-  history_seconds: 3600
 
 # The namespaces, as in docs/operations/apply.md. For example {shop: {quota: 2GiB}}. A namespace that
 # you remove here is not deleted.

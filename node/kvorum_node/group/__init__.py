@@ -13,6 +13,7 @@ feature_level.py         raises the feature level when all members support it
 access_rules.py          commits changes of the users and roles
 newest_state.py          waits until a node has applied all committed entries
 housekeeping.py          deletes expired records and old history
+waste.py                 lets the history give way when its space is needed
 eviction.py              deletes records and history near the quota of a namespace that evicts
 verifier.py              compares the state of all members
 snapshots/               copies the state to followers that lag too far behind, and to backups

@@ -108,7 +108,7 @@ class Evictor:
             if not worked:
                 await asyncio.sleep(RETRY_SECONDS)
 
-    async def reclaim_files(self, reclaim: Callable[[Engine], Awaitable[None]]) -> None:
+    async def reclaim_files(self, reclaim: Callable[[Engine], Awaitable[object]]) -> None:
         """Free the disk space of deleted data when the files exceed the quota."""
         while True:
             usage, engine = self._group.machine.usage, self._group.state.engine

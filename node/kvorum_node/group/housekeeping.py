@@ -10,6 +10,7 @@ Rules:
 - After a round, the leader pauses for several times as long as the round took to apply. Clients are
   therefore still served while a million records expire at once.
 - The pause ends when new writes have added the work for a whole command. This keeps rounds short.
+- History is deleted when it is old, or earlier when its space is needed (waste.py).
 
 Every node stores its clock for its next start (log_clock.py). It also flushes its state when the
 engine asks for it (storage/rocks/garbage.py).
@@ -23,6 +24,7 @@ from kvorum import limits
 from kvorum.errors import InvalidArgument, KvorumError, StorageError
 from kvorum_node.group.group import Group
 from kvorum_node.group.submissions import Write
+from kvorum_node.group.waste import Waste
 from kvorum_node.listeners import Listeners
 from kvorum_node.machine import levels
 from kvorum_node.raft.leader import Leader
@@ -60,6 +62,8 @@ HISTORY_SHARE: Final = 20
 """Old history is deleted in steps of this fraction of `history_seconds`: a 20th."""
 MIN_COMPACTION_SECONDS: Final = 1.0
 MAX_COMPACTION_SECONDS: Final = 60.0
+SPACE_SECONDS: Final = 0.25
+"""How often to check whether the history must give way."""
 
 CLOCK_SECONDS: Final = 5.0
 """How often to check whether the stored clock is still accurate."""
@@ -80,6 +84,7 @@ class Housekeeper:
         history_seconds: float,
         flush: Callable[[], Awaitable[None]],
         guests_history_seconds: Callable[[], int] = lambda: 0,
+        waste: Waste | None = None,
     ) -> None:
         """Prepare the work, which `run` starts.
 
@@ -88,10 +93,14 @@ class Housekeeper:
             flush: makes the state durable.
             guests_history_seconds: the history that the guests of a shared directory need at
                 present; 0 if there are none.
+            waste: decides when the history gives way. None: never.
         """
         self._group = group
         self._guests_history_seconds = guests_history_seconds
         self._flush = flush
+        self._waste = waste
+        self._is_history_binding = False
+        self._next_space_check = 0.0
         self.events: Final = Listeners()
         """The events that end a long pause: the leader has changed, or entries were applied."""
         self.quota_bytes = 0
@@ -107,15 +116,26 @@ class Housekeeper:
         """The counters of the machine at the start of the last round."""
         self._stored = group.machine.clock
 
-    def set_history(self, seconds: float, *, is_fixed: bool = False) -> None:
-        """Change how long old revisions remain readable. Guests extend it unless it `is_fixed`."""
-        self._is_history_fixed = is_fixed
+    def set_history(
+        self, seconds: float, *, is_fixed: bool = False, is_binding: bool = False
+    ) -> None:
+        """Change how long old revisions remain readable.
+
+        Guests extend the history unless it `is_fixed`. It gives way unless it `is_binding`.
+        """
+        self._is_history_fixed, self._is_history_binding = is_fixed, is_binding
+        if self._waste is not None:
+            self._waste.is_history_binding = is_binding
         if self._history_ms != round(seconds * 1000):
             self._history_ms, self._next_compaction = round(seconds * 1000), 0.0
             self._compaction_seconds = min(
                 max(seconds / HISTORY_SHARE, MIN_COMPACTION_SECONDS), MAX_COMPACTION_SECONDS
             )
             self.events.notify()
+
+    def history_seconds(self) -> float:
+        """How far back the history goes: the age of its oldest change, or 0 if it has none."""
+        return max(self._group.now_ms() - self._group.machine.oldest_change_ms(), 0) / 1000
 
     def expiry_lag_seconds(self) -> float:
         """How long ago the oldest expired data that is still stored has expired."""
@@ -150,6 +170,8 @@ class Housekeeper:
             work_seconds, self._group.work_seconds = self._group.work_seconds, 0.0
             if self._group.state.engine.review_garbage(self.quota_bytes, work_seconds):
                 await self._flush()
+            if self._waste is not None:
+                self._waste.review()
             if pause_until is not None:
                 await self._pause(pause_until)
             elif (period := self._period()) > QUIET_PERIOD_SECONDS:
@@ -232,13 +254,29 @@ class Housekeeper:
         machine = self._group.machine
         if not machine.is_trimmed:
             return _compaction(0)
-        if now < self._next_compaction:
-            return None
-        self._next_compaction = now + self._compaction_seconds
-        guests_seconds = 0 if self._is_history_fixed else self._guests_history_seconds()
-        history_ms = max(self._history_ms, guests_seconds * 1000)
-        revision = machine.revision_at(self._group.now_ms() - history_ms)
+        revision = max(self._revision_by_age(now), self._revision_by_space(now))
         return _compaction(revision) if revision > machine.oldest_revision else None
+
+    def _revision_by_age(self, now: float) -> int:
+        if now < self._next_compaction:
+            return 0
+        self._next_compaction = now + self._compaction_seconds
+        history_ms = max(self._history_ms, self._guests_seconds() * 1000)
+        return self._group.machine.revision_at(self._group.now_ms() - history_ms)
+
+    def _revision_by_space(self, now: float) -> int:
+        if self._waste is None or now < self._next_space_check:
+            return 0
+        self._next_space_check, waste = now + SPACE_SECONDS, self._waste
+        waste.is_history_binding = self._is_history_binding
+        revision = waste.oldest_affordable_revision()
+        if revision and self._guests_seconds() > limits.DEFAULT_HISTORY_SECONDS:
+            waste.is_history_binding = True  # Only a guest that has set it has such a history.
+            return 0
+        return revision
+
+    def _guests_seconds(self) -> int:
+        return 0 if self._is_history_fixed else self._guests_history_seconds()
 
     def _period(self) -> float:
         """How long to wait if there was no work."""

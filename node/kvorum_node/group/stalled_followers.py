@@ -99,6 +99,7 @@ class StalledFollowers:
         """The last entry of the follower, and since when it has lagged at that entry."""
         known = self._since.get(node)
         up_to_date = progress.match == self._raft.log.last_index
-        if known is None or known[0] != progress.match or up_to_date or not progress.is_alive:
+        is_served = progress.is_alive and node not in self._catch_ups.without_room
+        if known is None or known[0] != progress.match or up_to_date or not is_served:
             return progress.match, now
         return known

@@ -65,6 +65,11 @@ class DiskMonitor:
         self._react()
         return not group.leads or bool(self._transfers.healthier_voters(group))
 
+    def on_alarms_changed(self) -> None:
+        """Tell the peers, and hand over the groups at once if this node has no room."""
+        self._reports.announce_room()
+        self._transfers.begin()
+
     def on_log_sync(self, sync: Measurement, written_bytes: int) -> None:
         if self._check is not None:
             self._check.log_syncs.append(sync)

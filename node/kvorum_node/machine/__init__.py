@@ -33,6 +33,7 @@ The other modules:
     steps.py          lets long work pause
     levels.py         the feature levels
     documents.py      the stored access rules and the namespace map
+    history_size.py   an estimate of the size of the history
     usage.py          the size of the records and of the history, if the namespace evicts
     victims.py        the order in which its records are evicted
 

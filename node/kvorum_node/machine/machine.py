@@ -31,6 +31,7 @@ from kvorum_node.machine.commands import UnknownCommand, UnknownInstruction, dec
 from kvorum_node.machine.content_hash import HASH_FORMAT, ContentHasher, RowHasher
 from kvorum_node.machine.counting import Counts, View
 from kvorum_node.machine.documents import Documents
+from kvorum_node.machine.history_size import RecentHistory
 from kvorum_node.machine.horizon import NEVER_MS
 from kvorum_node.machine.listing import Listing, keys_of_index_page
 from kvorum_node.machine.overdue import MAX_LEASE_OVERDUE_MS, NeedsLogTime, Overdue
@@ -127,6 +128,7 @@ class Machine:
         self._clients = Clients.load(self._tables.clients)
         self._documents = Documents(engine, space)
         self._staging: Staging | None = None
+        self.recent_history = RecentHistory()
         self.usage = Usage.load(engine, self._applied_state)
         """The size of the state. None until `count_usage` has been called for this state."""
 
@@ -270,6 +272,7 @@ class Machine:
         has_new_documents = self._documents.save(batch)
         if self.usage is not None:
             self.usage.add_run(batch, growth, self._applied_state, applied_state)
+        self.recent_history.add_run(self._changing, applied_state)
         keys = None if has_new_documents else self._changing.data.changed
         self._announce(self._group, keys, applied_state.revision, applied_state.log_time_ms)
         self.version += 1
@@ -496,6 +499,11 @@ class Machine:
             else:
                 low = middle
         return low
+
+    def oldest_change_ms(self) -> int:
+        """The log time of the first change after the oldest revision, or NEVER_MS."""
+        events = self.read_history().events(self.oldest_revision + 1)
+        return next((event.log_time_ms for event in events), NEVER_MS)
 
     def oldest_untrimmed_ms(self) -> int:
         """The log time of the oldest event that is compacted but not deleted yet, or NEVER_MS."""

@@ -11,13 +11,12 @@ Rules:
   keys. Meanwhile, a run counts only the changes of keys that the steps have passed.
 """
 
-from collections import deque
-from dataclasses import dataclass
 from typing import Final, Self
 
 from kvorum.limits import MIB
 from kvorum_node.machine import records
 from kvorum_node.machine.applied_state import AppliedState
+from kvorum_node.machine.history_size import HistorySize
 from kvorum_node.machine.steps import Steps
 from kvorum_node.machine.tables import Tables
 from kvorum_node.storage import layout
@@ -30,33 +29,17 @@ _ROW_BYTES: Final = 24
 _STEP_RECORDS: Final = 500
 _STEP_BYTES: Final = 4 * MIB
 
-_SPANS: Final = 256
-"""A span takes further revisions while it has less than this fraction of the history."""
 
-
-@dataclass(slots=True)
-class _Span:
-    """The history of consecutive revisions."""
-
-    last_revision: int
-    last_log_time_ms: int
-    size_bytes: int
-
-
-class Usage:
+class Usage(HistorySize):
     """The sizes of one state, without compression. Rate limits and key leases do not count."""
 
     def __init__(self) -> None:
-        """Begin without any counted record."""
+        """Begin without any counted record. The history from before is not counted either."""
+        super().__init__()
         self.record_bytes = 0
         """The size of the current records, including those that have expired and are stored."""
-        self.history_bytes = 0
-        """An estimate. It lacks the history from before the first step of the count."""
-        self.freed_bytes = 0
-        """The size of all history that was deleted since this object was created."""
         self._uncounted: bytes | None = b""
         """The first key that is not counted yet. None if all are."""
-        self._spans = deque[_Span]()
 
     @classmethod
     def load(cls, engine: Engine, state: AppliedState) -> Self | None:
@@ -106,35 +89,10 @@ class Usage:
             # grows by about the written bytes minus the growth of the current records.
             written = sum(len(key) + len(value) for _, key, value in batch.puts)
             self._add_history(after, max(written - growth, _ROW_BYTES))
-        spans, trimmed = self._spans, after.trimmed_revision
-        if trimmed >= after.oldest_watch_revision:
-            trimmed = after.oldest_revision  # No compaction deletes the changes that it has kept.
-        while spans and spans[0].last_revision <= trimmed:
-            freed = spans.popleft().size_bytes
-            self.history_bytes -= freed
-            self.freed_bytes += freed
+        self._forget_deleted(after)
         sizes = self.record_bytes, self.history_bytes
         stored = layout.StoredUsage(after.applied, *sizes, self._uncounted)
         batch.put(Family.META, layout.usage_key(layout.STATE_GROUP), layout.encode_usage(stored))
-
-    def revision_leaving(self, size_bytes: int, *, keep_after_ms: int) -> int:
-        """The revision up to which the history must be deleted to leave at most this size.
-
-        History with a later log time than `keep_after_ms` is left in any case.
-        """
-        revision, rest = 0, self.history_bytes
-        for span in self._spans:
-            if rest <= size_bytes or span.last_log_time_ms > keep_after_ms:
-                break
-            revision, rest = span.last_revision, rest - span.size_bytes
-        return revision
-
-    def _add_history(self, state: AppliedState, size_bytes: int) -> None:
-        spans, span = self._spans, _Span(state.revision, state.log_time_ms, size_bytes)
-        if spans and spans[-1].size_bytes * _SPANS < self.history_bytes:
-            span.size_bytes += spans.pop().size_bytes
-        spans.append(span)
-        self.history_bytes += size_bytes
 
 
 def size_of(key: bytes, data: bytes, record: Record, tables: Tables) -> int:

@@ -1,6 +1,6 @@
 """Decides whether a replica fits on a node. The module is pure.
 
-An alarm of one node makes all its groups refuse writes, and `default` is on every node. A move must
+A node with an alarm is a failed one in all its groups, and `default` is on every node. A move must
 therefore wait rather than cause an alarm, even if it would restore a missing copy.
 
 A node measures its room, and its report arrives later. In the meantime, a copy may have begun or

@@ -6,8 +6,8 @@
 
 Both are normal for a moment after a start or an election, so they must last for several checks.
 
-A follower with damaged data also sends its watches away, because they could stop it. In both cases,
-only the watches of clients that accept redirects leave (watch.proto).
+A follower without room also sends its watches away, and so does one with damaged data, because they
+could stop it. Only the watches of clients that accept redirects leave (watch.proto).
 """
 
 import asyncio
@@ -22,6 +22,8 @@ from kvorum_node.replica import Replica
 CHECK_SECONDS: Final = 1.0
 LAG_CHECKS: Final = 10
 """With the default settings, watches then leave after 15 s, as they leave a silent node."""
+FULL_BEHIND_SECONDS: Final = 2.0
+"""A node with an alarm may get no entries, so its watches leave when it is this far behind."""
 LINK_CHECKS: Final = 3
 
 
@@ -52,12 +54,14 @@ class LinkMonitor:
         )
         is_lagging = False
         for group, replica in node.replicas.items():
-            if node.router.serves(group) and self._is_behind(replica):
+            if node.router.serves(group) and self._is_behind(replica, self._behind_seconds):
                 # Without a leader, all replicas grow old. That is not the fault of this node.
                 self._behind[group] = before[group] + replica.hears_leader()
             if self._behind[group] >= LAG_CHECKS:
                 is_lagging = True
                 replica.watches.refuse(_redirect(replica, message))
+            elif node.space_monitor.alarms and self._is_behind(replica, FULL_BEHIND_SECONDS):
+                replica.watches.refuse(_redirect(replica, f"{node} has no room for new entries"))
             elif replica.group.state.is_damaged and not replica.group.leads:
                 replica.watches.refuse(_redirect(replica, f"the data of {node} is damaged"))
             else:
@@ -66,9 +70,9 @@ class LinkMonitor:
         is_new = node.id in members.joining or node.id not in members.members
         node.problems.set("lagging", {node.id: message} if is_lagging and not is_new else {})
 
-    def _is_behind(self, replica: Replica) -> bool:
+    def _is_behind(self, replica: Replica, seconds: float) -> bool:
         try:
-            replica.group.require_fresh(round(self._behind_seconds * 1000), is_probe=True)
+            replica.group.require_fresh(round(seconds * 1000), is_probe=True)
         except KvorumError:
             return not replica.group.leads
         return False

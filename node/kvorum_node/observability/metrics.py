@@ -248,12 +248,13 @@ class _NodeCollector(Collector):
         yield free
         yield _gauge(
             "disk_min_free_bytes",
-            "The minimum free space in the file system. Below it, the cluster refuses writes.",
+            "The minimum free space in the file system. Below it, the node has an alarm.",
             space_monitor.bounds.min_free_bytes,
         )
         alarms = _gauge(
             "server_alarms",
-            "1 while this node has the alarm (quota, low_space), and the cluster refuses writes.",
+            "1 while this node has the alarm (quota, low_space). The cluster refuses writes"
+            " unless a majority of its nodes has none.",
             labels=["kind"],
         )
         raised = {alarm.kind for alarm in space_monitor.alarms}

@@ -7,6 +7,7 @@ The label is `kvorum_namespace`, because Prometheus uses `namespace` for that of
 """
 
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Final
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
@@ -14,6 +15,7 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from kvorum._base.protocol import namespaces
+from kvorum.errors import StorageError
 from kvorum_node.node import Node
 from kvorum_node.observability.transfers import transfers_of
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, NodeId, node_of
@@ -104,11 +106,18 @@ class NamespaceCollector(Collector):
             "How far history compaction is behind: the time for which the oldest change has been"
             " due for deletion. Up to about a minute is normal.",
         )
+        history = _gauge(
+            "history_seconds",
+            "How far back the history goes: the age of its oldest change, or 0 without changes. The"
+            " default history is shorter than an hour while its space is needed.",
+        )
         for group, replica in self._replicas.items():
             labels = self._labels(group)
+            with suppress(StorageError):  # The metrics must also describe damaged data.
+                history.add_metric(labels, replica.housekeeper.history_seconds())
             expiry.add_metric(labels, replica.housekeeper.expiry_lag_seconds())
             compaction.add_metric(labels, replica.housekeeper.compaction_lag_seconds())
-        yield from (expiry, compaction)
+        yield from (expiry, compaction, history)
 
     def _verification(self) -> Iterator[Metric]:
         lag = _gauge(

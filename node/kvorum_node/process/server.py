@@ -232,6 +232,7 @@ def _open_node(config: NodeConfig, identity: Identity) -> tuple[Node, Audit]:
             log_max_entries=config.log_max_entries,
             verify_interval_seconds=config.verify_interval_seconds,
             history_seconds=config.history_seconds,
+            is_history_binding="history_seconds" in config.model_fields_set,
             bounds=Bounds(config.quota_bytes, config.min_free_bytes),
             snapshot_rate_bytes=config.snapshot_rate_bytes,
             peer_port=config.peer_port,

@@ -1,47 +1,29 @@
-"""Monitors disk space, and refuses writes before a disk is full.
+"""Measures the space of a node, raises alarms, and rewrites the files of its states.
 
-A full disk stops a node. Therefore, each node regularly measures the size of its store and the free
-space. It raises an alarm if the store exceeds its quota, or if the free space falls below a
-minimum. The leader refuses writes while it has an alarm, or while a member that it hears from has
-one (`Dispatcher`). Operations that may free space are still allowed: transactions that only delete
-and read, the deletion of expired records, and compaction. So is the registration of clients,
-because it must precede their deletes, and its size is limited. So is the renewal of key leases,
-which would otherwise all expire.
+A full disk stops a node. A node therefore has an *alarm* while its store exceeds the quota, or
+while the free space is below a minimum. shortage.py decides what follows from it. An alarm ends
+when the value is clearly better than the limit, so that it does not change with every write.
 
-Some work must write before it can delete. Each limit therefore has a *headroom* beyond it, which
-only transactions with `use_headroom` may fill. The client decides which ones these are, because the
-node cannot tell them from those that add work. The field does not reach the log. The headroom of a
-node's quota ends while the disk still has room for a second copy of the store, because the node
-keeps its old state while it receives a snapshot.
-
-An alarm ends automatically when the value is clearly better than the limit, so that it does not
-change with every write. Deleted data still needs space until the history is compacted and the
-engine has rewritten its files. `SpaceMonitor` requests this as storage/rewrites.py decides.
-
-The `Quota` of a namespace works in the same way, but refuses only the writes of its own group. A
-namespace that evicts has no `Quota`: see group/eviction.py.
+Each limit has a *headroom* beyond it. That of the quota ends while the disk still has room for a
+second copy of the store, because the node keeps its old state while it receives a snapshot.
 """
 
 import asyncio
 import math
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from shutil import disk_usage
 from typing import Final, assert_never
 
 from kvorum._base.platform.os_threads import WorkerThread
-from kvorum._base.protocol.operations import KINDS
-from kvorum.errors import QuotaExceeded, StorageError
+from kvorum.errors import StorageError
 from kvorum.limits import MIB
 from kvorum_node.storage import rewrites
 from kvorum_node.storage.data_directory import Storage
 from kvorum_node.storage.engine import Engine
 from kvorum_node.storage.file_budget import FileBudget
 from kvorum_node.storage.rewrites import Action, Plan, Situation
-from kvorum_node.storage.state_database import StateDatabase
 from kvorumpb.v1.cluster_pb2 import Alarm
-from kvorumpb.v1.command_pb2 import Operation
-from kvorumpb.v1.kv_pb2 import Call
 from kvorumpb.v1.namespace_pb2 import RoomReport
 
 MIN_FREE_BYTES: Final = 256 * MIB
@@ -55,16 +37,11 @@ temporary files of a rewrite would leave no headroom at all."""
 COPY_FACTOR: Final = 1.1
 """The room for a copy of the store, as a multiple of its size. The store still grows after its
 headroom has ended: until the next measurement, and by the history of deletes."""
-NAMESPACE_HEADROOM_FACTOR: Final = 4
-"""The headroom of a namespace ends at this multiple of its quota. Moving and deleting tiny records
-nearly triples their size, until their history ends. The limits of the nodes protect the disks."""
 PERIOD_SECONDS: Final = 1.0
 """How often the space is measured. Until the next measurement, writes can exceed a limit."""
 IDLE_PERIODS: Final = 5
 """The states of a node with namespaces are measured in only one of this many periods while its log
 does not change."""
-
-_FREEING_OPERATIONS: Final = frozenset(name for name in KINDS if not KINDS[name].takes_space)
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,16 +57,11 @@ class Space:
     groups: frozenset[int] = frozenset()
     """The groups whose replicas were complete before the measurement."""
 
+    other_bytes: int = 0
+    """The size of all other files in the file system."""
 
-@dataclass(frozen=True, slots=True)
-class Shortage:
-    """A limit that was reached."""
-
-    error: QuotaExceeded
-    has_headroom: bool
-
-    def refuses(self, call: Call) -> bool:
-        return takes_space(call) and not (self.has_headroom and call.txn.use_headroom)
+    waste_bytes: int = 0
+    """The part of the store that the quota does not count (group/waste.py)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,17 +77,21 @@ class Bounds:
         had = {alarm.kind for alarm in before}
         alarms: list[Alarm] = []
         quota, store = self.quota_bytes, space.store_bytes
-        if quota and store >= (self._clear_store_bytes if Alarm.QUOTA in had else quota):
+        if quota and store >= (limit := self._clear_store_bytes if Alarm.QUOTA in had else quota):
             text = f"the store of {node} uses {store:,} bytes, and its quota is {quota:,}"
             fits = self._quota_has_headroom(space)
-            alarms.append(Alarm(kind=Alarm.QUOTA, node=node, message=text, has_headroom=fits))
+            if store - space.waste_bytes >= limit or not fits:
+                alarms.append(Alarm(kind=Alarm.QUOTA, node=node, message=text, has_headroom=fits))
         least, free = self.min_free_bytes, space.free_bytes
-        if free is not None and free < (
-            self._clear_free_bytes if Alarm.LOW_SPACE in had else least
-        ):
-            text = f"the disk of {node} has {free:,} free bytes, and the minimum is {least:,}"
-            fits = free * NODE_HEADROOM_FACTOR > least
-            alarms.append(Alarm(kind=Alarm.LOW_SPACE, node=node, message=text, has_headroom=fits))
+        limit = self._clear_free_bytes if Alarm.LOW_SPACE in had else least
+        if free is not None and free < limit:
+            alarm = Alarm(kind=Alarm.LOW_SPACE, node=node, by_other_files=space.other_bytes > store)
+            alarm.message = (
+                f"the disk of {node} has {free:,} free bytes, and the minimum is {least:,}. Its"
+                f" store uses {store:,} bytes, and other files use {space.other_bytes:,}"
+            )
+            alarm.has_headroom = free * NODE_HEADROOM_FACTOR > least
+            alarms.append(alarm)
         return alarms
 
     def spare_bytes(self, space: Space) -> int | None:
@@ -160,6 +136,7 @@ class SpaceMonitor:
         over_quota: Callable[[], Sequence[Engine]] = tuple,
         complete: Callable[[], Iterable[int]] = tuple,
         has_backup: Callable[[], bool] = bool,
+        waste: Callable[[], int] = int,
     ) -> None:
         """Start without a measurement.
 
@@ -168,8 +145,9 @@ class SpaceMonitor:
             over_quota: returns the states of the groups that exceed their own quotas.
             complete: returns the groups whose replicas have received all their data.
             has_backup: returns whether this node is sending a backup.
+            waste: returns `Space.waste_bytes`.
         """
-        self._has_backup = has_backup
+        self._has_backup, self._waste = has_backup, waste
         self._complete = complete
         self._over_quota = over_quota
         self.bounds = bounds
@@ -199,8 +177,9 @@ class SpaceMonitor:
         try:
             while True:
                 self._storage.log.review_garbage()  # Compactions must not copy a long log.
-                groups = frozenset(self._complete())
-                self._update(await loop.run_in_executor(self._thread, self._measure, groups))
+                groups, waste = frozenset(self._complete()), self._waste()
+                space = await loop.run_in_executor(self._thread, self._measure, groups)
+                self._update(replace(space, waste_bytes=max(waste, self._waste())))
                 if rewriting is not None and rewriting.done():
                     rewriting.result()
                     rewriting = None
@@ -214,10 +193,10 @@ class SpaceMonitor:
             if rewriting is not None:
                 rewriting.cancel()
 
-    async def reclaim(self, engine: Engine, *, is_early: bool = False) -> None:
+    async def reclaim(self, engine: Engine, *, is_early: bool = False) -> bool:
         """Rewrite the files of one state, as far as the disk has room. Raises StorageError.
 
-        If the rewrite must wait for the end of a hold, this returns, and `run` continues it later.
+        Returns False if the rewrite must wait for the end of a hold. `run` continues it later.
         """
         plan, loop = self._plan(), asyncio.get_running_loop()
         limits = plan.kept_bytes, plan.max_held_bytes(is_early=is_early)
@@ -230,6 +209,7 @@ class SpaceMonitor:
         if not has_ended:
             self._waiting.append(engine)
             self._turn_ended[engine] = asyncio.Event()
+        return has_ended
 
     async def finish_rewrite(self, engine: Engine) -> None:
         """Wait until the rewrite of a state has ended, or is stopped by the hold of another reader.
@@ -272,8 +252,11 @@ class SpaceMonitor:
             if not self._idle_periods:
                 self._log_bytes = log
                 self._state_bytes = sum(engine.size_bytes() for engine in engines)
-            free = None if storage.path is None else disk_usage(storage.path).free
-            return Space(log + self._state_bytes, free, groups)
+            store = log + self._state_bytes
+            if storage.path is None:
+                return Space(store, None, groups)
+            disk = disk_usage(storage.path)
+            return Space(store, disk.free, groups, max(disk.used - store, 0))
         except OSError as error:
             raise StorageError(f"cannot measure {storage.path}: {error.strerror}") from error
 
@@ -330,73 +313,3 @@ class SpaceMonitor:
         for engine in engines:
             await self.reclaim(engine)
         self._pause_end = min(self._pause_end, now() + rewrites.pause_seconds(now() - began))
-
-
-class Quota:
-    """The limit for the size of one group's state, which includes its history."""
-
-    def __init__(self, state: StateDatabase) -> None:
-        self._state = state
-        self._name = ""
-        self._limit_bytes = 0
-        self._is_exceeded = False
-
-    def set(self, name: str, limit_bytes: int) -> None:
-        """`name` is that of the namespace or the partition. 0 is no limit."""
-        if limit_bytes != self._limit_bytes:
-            self._name, self._limit_bytes, self._is_exceeded = name, limit_bytes, False
-
-    def refusal(self) -> Shortage | None:
-        """Why writes that need space are refused; None if they are accepted."""
-        limit = self._limit_bytes
-        if not limit:
-            return None
-        size = self._state.engine.data_bytes()
-        self._is_exceeded = size >= (limit * 9 // 10 if self._is_exceeded else limit)
-        if not self._is_exceeded:
-            return None
-        error = QuotaExceeded(
-            f"the namespace {self._name} uses {size:,} bytes, and its quota is {limit:,}. Writes"
-            " are refused until it is 10 % below the quota."
-            f" `kvorum usage --namespace {self._name}` shows which keys use the space. Delete"
-            " records and run `kvorum compact`, or raise the quota with `kvorum namespace set`",
-            namespace=self._name,
-            limit="quota",
-        )
-        return Shortage(error, has_headroom=size < limit * NAMESPACE_HEADROOM_FACTOR)
-
-
-def worst_shortage(alarms: Sequence[Alarm], quota: Shortage | None) -> Shortage | None:
-    """The first limit whose headroom is full, or else the first one that was reached."""
-    if not alarms:
-        return quota
-    reached = [Shortage(quota_exceeded(alarm), alarm.has_headroom) for alarm in alarms]
-    return min(filter(None, (*reached, quota)), key=lambda shortage: shortage.has_headroom)
-
-
-def takes_space(call: Call) -> bool:
-    """Whether the call is a write that may increase the size of the store permanently."""
-    match call.WhichOneof("request"):
-        case "put":
-            return True
-        case "txn":
-            transaction = call.txn.transaction
-            branches = (transaction.operations, transaction.otherwise)
-            return not all(_frees(operation) for branch in branches for operation in branch)
-        case _:
-            return False
-
-
-def quota_exceeded(alarm: Alarm) -> QuotaExceeded:
-    """The error for writes that are refused because of the alarm."""
-    return QuotaExceeded(
-        f"{alarm.message}. Writes are refused until there is enough space. Reads, deletes and"
-        " `kvorum compact` still work. `kvorum usage` shows which keys use the space of a"
-        " namespace",
-        node=alarm.node,
-        limit="quota_bytes" if alarm.kind == Alarm.QUOTA else "min_free_bytes",
-    )
-
-
-def _frees(operation: Operation) -> bool:
-    return operation.WhichOneof("operation") in _FREEING_OPERATIONS

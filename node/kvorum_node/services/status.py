@@ -3,6 +3,7 @@
 from typing import Final
 
 from kvorum._base.version import installed_version
+from kvorum.errors import StorageError
 from kvorum_node.access.authorizer import Caller
 from kvorum_node.node import Node
 from kvorum_node.observability import descriptors
@@ -96,7 +97,15 @@ def _of_replica(replica: Replica) -> Status:
         log_time_ms=group.machine.log_time_ms,
         alarms=replica.alarms,
         watches=replica.watches.count,
+        history_ms=_history_ms(replica),
     )
+
+
+def _history_ms(replica: Replica) -> int | None:
+    try:
+        return round(replica.housekeeper.history_seconds() * 1000)
+    except StorageError:  # The status must also describe a node with damaged data.
+        return None
 
 
 def _from_namespace_map(node: Node, group: GroupId) -> Status:

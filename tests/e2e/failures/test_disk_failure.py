@@ -1,9 +1,10 @@
-"""Tests a node whose disk is full: it stops with a message, and works again with free space."""
+"""Tests a node whose disk is full or nearly full. It works again when it has free space."""
 
 import contextlib
 import errno
 import os
 import resource
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -15,7 +16,14 @@ from kvorum._programs.local_cluster import processes
 from kvorum._programs.local_cluster.cluster import LocalCluster
 from kvorum.limits import KIB, MIB
 from tests.support.cluster.file_systems import small_file_system
-from tests.support.cluster.workload import Workload, assert_nothing_lost, followers, let_lead
+from tests.support.cluster.workload import (
+    Workload,
+    assert_nothing_lost,
+    followers,
+    leader_view,
+    let_lead,
+    until,
+)
 from tests.support.eventually import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.asyncio(loop_scope="session")]
@@ -73,6 +81,52 @@ async def _fill_and_free(cluster: LocalCluster, filler: Path) -> None:
             await work.progress()
         assert work.kinds_of_failure == {}
         await assert_nothing_lost(cluster, work)
+
+
+async def test_other_files_fill_a_followers_disk_and_then_the_leaders(
+    empty_cluster: LocalCluster,
+) -> None:
+    with contextlib.ExitStack() as disks:
+        for name in ("n1", "n2", "n3"):
+            disks.enter_context(small_file_system(empty_cluster.directory / name, 128 * MIB))
+        await empty_cluster.up(nodes=3, base_port=0, flags=["--min-free-bytes", "16MiB"])
+        disks.callback(empty_cluster.kill_all)
+        async with kvorum.open(empty_cluster.target, timeout=30) as kv:
+            await let_lead(empty_cluster, "n1")
+            async with Workload(kv, writers=2, padding_bytes=2000) as work:
+                for name in ("n2", "n1"):
+                    await _lose_and_regain_room(empty_cluster, name, work)
+            assert work.kinds_of_failure == {}
+            await assert_nothing_lost(empty_cluster, work)
+
+
+async def _lose_and_regain_room(cluster: LocalCluster, name: str, work: Workload) -> None:
+    async def is_left_out() -> bool:
+        view = await leader_view(cluster)
+        return view.name != name and [one.majority_has_room for one in view.alarms] == [True]
+
+    async def stored() -> int:
+        members = (await leader_view(cluster)).members
+        return next(member.match_index for member in members if member.name == name)
+
+    async def has_caught_up() -> bool:
+        return await stored() >= goal
+
+    filler = cluster.directory / name / "filler"
+    with filler.open("wb") as file:
+        os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(filler).free - 12 * MIB)
+    await until(is_left_out)
+    await work.progress(200)
+    before = await stored()
+    assert process_of(cluster, name).poll() is None
+    cluster.kill(name)
+    await cluster.restart(name)
+    await until(is_left_out)
+    await work.progress(200)
+    goal = (await leader_view(cluster)).last_index
+    assert before <= await stored() < goal
+    free(filler)
+    await until(has_caught_up)
 
 
 async def test_a_followers_file_cannot_grow(three_nodes: LocalCluster, kv: KV) -> None:

@@ -63,7 +63,9 @@ class Site:
             for name in names.split():
                 monkeypatch.setattr(module, name, getattr(module, name) // SCALE)
         for module in (engine, space):
-            monkeypatch.setattr(module, "disk_usage", lambda _: SimpleNamespace(free=self.free()))
+            monkeypatch.setattr(
+                module, "disk_usage", lambda _: SimpleNamespace(free=self.free(), used=0)
+            )
         monkeypatch.setattr(space, "PERIOD_SECONDS", 0.02)
         monkeypatch.setattr(rewrites, "RECLAIM_SECONDS", 0.0)
 

@@ -8,7 +8,7 @@ import pytest
 
 from kvorum.errors import InvalidArgument, NotLeader, QuotaExceeded
 from kvorum_node.requests.dispatch import Dispatcher
-from kvorum_node.requests.space import Shortage
+from kvorum_node.requests.shortage import Shortage
 from kvorumpb.v1.command_pb2 import RateLimitResult
 from kvorumpb.v1.kv_pb2 import Call
 from tests.support.node.calls import ask_one, error_of

@@ -25,6 +25,8 @@ STEP_MIB = 90
 class Disk:
     """Has live data and garbage. A rewrite frees all garbage, if it has the room for a step."""
 
+    used = 0
+
     def __init__(self, path: Path, monkeypatch: pytest.MonkeyPatch, room_mib: int) -> None:
         self.live_mib = DISK_MIB - MIN_FREE_MIB - room_mib
         self.garbage_mib = self.rewrites = 0

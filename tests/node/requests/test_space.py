@@ -14,14 +14,8 @@ from kvorum.errors import QuotaExceeded, StorageError
 from kvorum.limits import KIB, MIB
 from kvorum_node.raft.types import NodeId
 from kvorum_node.requests.dispatch import Dispatcher
-from kvorum_node.requests.space import (
-    Bounds,
-    Shortage,
-    Space,
-    SpaceMonitor,
-    takes_space,
-    worst_shortage,
-)
+from kvorum_node.requests.shortage import Shortage, shortage_for, takes_space, worst_shortage
+from kvorum_node.requests.space import Bounds, Space, SpaceMonitor
 from kvorum_node.storage.data_directory import Identity, Storage
 from kvorum_node.storage.engine import Batch, Family
 from kvorum_node.storage.rocks import RocksEngine
@@ -97,9 +91,24 @@ def test_without_limits_there_are_no_alarms() -> None:
 
 
 def test_an_alarm_contains_the_measured_size() -> None:
-    quota, low = BOUNDS.alarms("n1", Space(123_456, 321))
+    quota, low = BOUNDS.alarms("n1", Space(123_456, 321, other_bytes=7))
     assert quota.message == "the store of n1 uses 123,456 bytes, and its quota is 1,000"
-    assert low.message == "the disk of n1 has 321 free bytes, and the minimum is 400"
+    assert low.message == (
+        "the disk of n1 has 321 free bytes, and the minimum is 400. Its store uses 123,456 bytes,"
+        " and other files use 7"
+    )
+    assert not low.by_other_files
+    assert BOUNDS.alarms("n1", Space(6, 321, other_bytes=7))[0].by_other_files
+
+
+@pytest.mark.parametrize(
+    ("store", "waste", "expected"),
+    [(1500, 501, []), (1500, 500, ["QUOTA"]), (2000, 1999, ["QUOTA"])],
+)
+def test_the_quota_counts_no_waste_until_its_headroom_ends(
+    store: int, waste: int, expected: list[str]
+) -> None:
+    assert kinds(BOUNDS.alarms("n1", Space(store, 10_000, waste_bytes=waste))) == expected
 
 
 TOUCH = Operation(touch=TouchOperation(key=b"k", ttl_ms=1))
@@ -163,7 +172,7 @@ def test_a_write_needs_headroom_in_all_limits(
     store: int, free: int | None, namespace_fits: bool, fits: bool
 ) -> None:
     quota = Shortage(QuotaExceeded("full"), namespace_fits)
-    shortage = worst_shortage(BOUNDS.alarms("n1", Space(store, free)), quota)
+    shortage = worst_shortage(*map(shortage_for, BOUNDS.alarms("n1", Space(store, free))), quota)
     assert shortage is not None
     for asks in (False, True):
         putting, deleting = (
@@ -176,7 +185,7 @@ def test_a_write_needs_headroom_in_all_limits(
 
 async def test_only_writes_that_need_space_are_refused() -> None:
     async with DrivenNode(voters=1) as n1:
-        shortage = worst_shortage([FULL], None)
+        shortage: Shortage | None = shortage_for(FULL)
         dispatcher = Dispatcher(n1.group, shortage=lambda: shortage)
         await n1.submit(put(b"old"))
         replies = await execute(
@@ -263,31 +272,6 @@ async def test_the_headroom_also_ends_during_a_rewrite(
 
 
 @shared_loop
-@pytest.mark.slow
-async def test_the_leader_refuses_writes_during_an_alarm_of_a_live_member() -> None:
-    async with NodeGroup(3) as group:
-        leader = await group.leader()
-        follower = next(one for one in group.members.values() if one is not leader)
-        alarm = Alarm(kind=Alarm.LOW_SPACE, node=f"n{follower.id}", message="its disk is full")
-        follower.node.space_monitor.alarms = [alarm]
-        await eventually(lambda: leader.node.replica.alarms == [alarm])
-        refusal = leader.node.replica.shortage()
-        assert refusal is not None
-        assert refusal.error.metadata["node"] == f"n{follower.id}"
-        others = [one for one in group.members.values() if one not in (leader, follower)]
-        assert all(one.node.replica.alarms == [] for one in others), (
-            "they hear nobody but the leader"
-        )
-        follower.node.space_monitor.alarms = []
-        await eventually(lambda: leader.node.replica.alarms == [])
-        # The alarm of a member that has stopped has no effect.
-        follower.node.space_monitor.alarms = [alarm]
-        await eventually(lambda: leader.node.replica.alarms == [alarm])
-        await follower.stop()
-        await eventually(lambda: leader.node.replica.alarms == [])
-
-
-@shared_loop
 async def test_followers_know_the_leaders_log_time_without_writes() -> None:
     async with NodeGroup(3) as group:
         leader = await group.leader()
@@ -303,7 +287,7 @@ async def test_followers_know_the_leaders_log_time_without_writes() -> None:
 @pytest.mark.slow
 async def test_a_refusal_names_the_backup_that_runs_on_the_full_node(tmp_path: Path) -> None:
     async with NodeGroup(3, tmp_path) as group:
-        leader, [follower, _] = await group.leader(), await group.followers()
+        leader, [follower, other] = await group.leader(), await group.followers()
         await eventually(lambda: follower.applied)
 
         def refusal() -> str:
@@ -312,6 +296,7 @@ async def test_a_refusal_names_the_backup_that_runs_on_the_full_node(tmp_path: P
 
         async with aclosing(follower.node.replica.backups.save()) as parts:
             await anext(parts)
+            await other.stop()
             follower.node.space_monitor.bounds = Bounds(min_free_bytes=1 << 60)
             await eventually(refusal)
             assert refusal().startswith(f"the disk of n{follower.id} has")

@@ -20,7 +20,7 @@ QUOTA_BYTES = 50_000
 async def kv(request):
     async with kvorum.open("memory:") as root:
         quota = QUOTA_BYTES * (request.param or 1)
-        await root.namespaces.create("shop", quota=quota, partitions=request.param)
+        await root.namespaces.create("shop", quota=quota, history=3600, partitions=request.param)
         yield root.namespace("shop")
 
 

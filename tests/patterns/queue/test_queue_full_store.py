@@ -13,7 +13,7 @@ from kvorum.patterns import FinalError, Queue
 from kvorum.patterns.permissions import prefixes
 from kvorum.patterns.queue import consumer, layout, listing, search
 from kvorum.patterns.queue.failures import Failure
-from kvorum_node.requests.space import Quota, Shortage
+from kvorum_node.requests.shortage import Quota, Shortage
 from tests.patterns.queue import child_handlers
 from tests.support.client.jobs import finish, take, worker
 from tests.support.eventually import cancel, eventually

@@ -146,6 +146,10 @@ class ModelDisk:
         self.states = [State(self, one) for one in states]
 
     @property
+    def used(self) -> int:
+        return self.size - self.free
+
+    @property
     def free(self) -> int:
         return self.size - sum(state.used_bytes() for state in self.states)
 

@@ -7,7 +7,7 @@ from rich.markup import escape
 
 from kvorum._programs.cli_base import console
 from kvorum._programs.monitoring import node_status, transfers
-from kvorum.units import format_size
+from kvorum.units import format_duration, format_size
 
 if TYPE_CHECKING:
     from kvorumpb.v1 import cluster_pb2
@@ -35,13 +35,16 @@ def role_markup(name: str | None) -> str:
 
 def print_alarms(statuses: Iterable[cluster_pb2.GetStatusResponse | None]) -> None:
     """Print the alarms below a table."""
-    for message in node_status.alarms(statuses):
-        console.out().print(
-            f"[bold red]writes are refused[/]: {escape(message)}. Delete data that you do not need,"
-            " and run `kvorum compact` with the revision above. Writes continue when there is"
-            " enough space",
-            soft_wrap=True,
-        )
+    for _, effect, text in node_status.alarm_advice(statuses):
+        console.out().print(f"[bold red]{escape(effect)}[/]: {escape(text)}", soft_wrap=True)
+
+
+def print_history(statuses: Iterable[cluster_pb2.GetStatusResponse]) -> None:
+    """Print how far back the history of the leader goes, if it has any."""
+    for status in statuses:
+        if node_status.role(status) == "leader" and status.history_ms:
+            seconds = -(-status.history_ms // 1000)
+            console.out().print(f"the history goes back {format_duration(seconds)}")
 
 
 def print_security_warnings(

@@ -1,7 +1,7 @@
 """Roles, lag, alarms and warnings in the status of nodes. None is a node that does not answer."""
 
 from collections.abc import Collection, Iterable
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 if TYPE_CHECKING:
     from kvorumpb.v1 import cluster_pb2
@@ -37,6 +37,37 @@ def lag(member: cluster_pb2.Member, leader: cluster_pb2.GetStatusResponse) -> in
 def counters(status: cluster_pb2.GetStatusResponse | None) -> dict[str, int | None]:
     """Return the term, log positions and revision, with their names in the protocol."""
     return {name: None if status is None else getattr(status, name) for name in COUNTERS}
+
+
+class AlarmAdvice(NamedTuple):
+    """An alarm for people. The texts have no final period."""
+
+    refuses_writes: bool
+    effect: str
+    text: str
+
+
+def alarm_advice(statuses: Iterable[cluster_pb2.GetStatusResponse | None]) -> list[AlarmAdvice]:
+    """Describe each alarm with its effect and its remedy. Only a leader knows the effect."""
+    found = [alarm for status in statuses if status is not None for alarm in status.alarms]
+    refuses = not any(alarm.majority_has_room for alarm in found)
+    advice = []
+    for _, alarm in sorted({(alarm.node, alarm.kind): alarm for alarm in found}.items()):
+        if alarm.by_other_files:
+            remedy = "Move the other files, or enlarge the disk"
+        else:
+            more = "raise quota_bytes" if alarm.kind == alarm.QUOTA else "enlarge the disk"
+            remedy = (
+                f"Delete data that you do not need (see `kvorum usage`), or {more}. If you have set"
+                " a history, also run `kvorum compact`"
+            )
+        if refuses:
+            effect, end = "writes are refused", "Writes continue when there is enough space"
+        else:
+            effect = f"{alarm.node} has no room"
+            end = "The other nodes accept writes, and this one recovers when it has room"
+        advice.append(AlarmAdvice(refuses, effect, f"{alarm.message}. {remedy}. {end}"))
+    return advice
 
 
 def alarms(statuses: Iterable[cluster_pb2.GetStatusResponse | None]) -> list[str]:
@@ -97,6 +128,11 @@ def stalled(status: cluster_pb2.GetStatusResponse) -> list[str]:
     return [member.name for member in status.members if member.stalled]
 
 
+def history_seconds(status: cluster_pb2.GetStatusResponse) -> float | None:
+    """Return how far back the history goes, or None if the node does not tell it."""
+    return status.history_ms / 1000 if status.HasField("history_ms") else None
+
+
 def space(status: cluster_pb2.GetStatusResponse | None) -> dict[str, Any]:
     """Return history, disk usage and alarms, with their names in the protocol."""
     names = (
@@ -107,6 +143,7 @@ def space(status: cluster_pb2.GetStatusResponse | None) -> dict[str, Any]:
     return {
         **facts,
         "free_bytes": None if status is None else free_bytes(status),
+        "history_seconds": None if status is None else history_seconds(status),
         "alarms": None if status is None else alarms([status]),
         "security_warnings": None if status is None else security_warnings([status]),
     }

@@ -30,7 +30,7 @@ spec:
         severity: critical
         kvorum_cluster: <name>
       annotations:
-        summary: The cluster refuses writes because a node has too little space.
+        summary: A node has too little space. Unless a majority has room, writes are refused.
         description: A node in {{ $labels.namespace }} has the alarm {{ $labels.kind }}.
         advice: The quota or a disk is full. Free some space (docs/operations/disk-space.md#writes-are-refused).
     - alert: KvorumNodeDown

@@ -180,6 +180,7 @@ class GetStatusResponse(_message.Message):
     LAST_TERM_FIELD_NUMBER: _builtins.int
     PROBLEMS_FIELD_NUMBER: _builtins.int
     TRANSFERS_FIELD_NUMBER: _builtins.int
+    HISTORY_MS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     cluster_id: _builtins.str
     version: _builtins.str
@@ -214,7 +215,7 @@ class GetStatusResponse(_message.Message):
     """The number of watches on the node."""
     free_bytes: _builtins.int
     """The free space in the file system of the data directory, if it is known already, and the
-    space that must stay free: below it, the cluster refuses writes.
+    space that must stay free: below it, the node has an alarm.
     """
     min_free_bytes: _builtins.int
     open_files: _builtins.int
@@ -227,6 +228,8 @@ class GetStatusResponse(_message.Message):
     supported_feature_level: _builtins.int
     last_term: _builtins.int
     """The term of the entry at last_index."""
+    history_ms: _builtins.int
+    """How far back the history goes: the age of its oldest change, or 0 if it has none."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]: ...
     @_builtins.property
@@ -291,14 +294,20 @@ class GetStatusResponse(_message.Message):
         last_term: _builtins.int = ...,
         problems: _abc.Iterable[Global___Problem] | None = ...,
         transfers: _abc.Iterable[Global___TransferStatus] | None = ...,
+        history_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes", "activity", b"activity", "free_bytes", b"free_bytes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes", "_history_ms", b"_history_ms", "activity", b"activity", "free_bytes", b"free_bytes", "history_ms", b"history_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes", "activity", b"activity", "alarms", b"alarms", "applied_index", b"applied_index", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "feature_level", b"feature_level", "feature_level_obstacles", b"feature_level_obstacles", "first_index", b"first_index", "free_bytes", b"free_bytes", "last_index", b"last_index", "last_term", b"last_term", "leader", b"leader", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "max_connections", b"max_connections", "max_open_files", b"max_open_files", "members", b"members", "members_changing", b"members_changing", "min_free_bytes", b"min_free_bytes", "name", b"name", "oldest_revision", b"oldest_revision", "open_files", b"open_files", "problems", b"problems", "quota_bytes", b"quota_bytes", "revision", b"revision", "role", b"role", "security_warnings", b"security_warnings", "store_bytes", b"store_bytes", "supported_feature_level", b"supported_feature_level", "term", b"term", "transfers", b"transfers", "version", b"version", "watches", b"watches"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes", "_history_ms", b"_history_ms", "activity", b"activity", "alarms", b"alarms", "applied_index", b"applied_index", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "feature_level", b"feature_level", "feature_level_obstacles", b"feature_level_obstacles", "first_index", b"first_index", "free_bytes", b"free_bytes", "history_ms", b"history_ms", "last_index", b"last_index", "last_term", b"last_term", "leader", b"leader", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "max_connections", b"max_connections", "max_open_files", b"max_open_files", "members", b"members", "members_changing", b"members_changing", "min_free_bytes", b"min_free_bytes", "name", b"name", "oldest_revision", b"oldest_revision", "open_files", b"open_files", "problems", b"problems", "quota_bytes", b"quota_bytes", "revision", b"revision", "role", b"role", "security_warnings", b"security_warnings", "store_bytes", b"store_bytes", "supported_feature_level", b"supported_feature_level", "term", b"term", "transfers", b"transfers", "version", b"version", "watches", b"watches"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__free_bytes: _TypeAlias = _typing.Literal["free_bytes"]  # noqa: Y015
     _WhichOneofArgType__free_bytes: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes"]  # noqa: Y015
+    _WhichOneofReturnType__history_ms: _TypeAlias = _typing.Literal["history_ms"]  # noqa: Y015
+    _WhichOneofArgType__history_ms: _TypeAlias = _typing.Literal["_history_ms", b"_history_ms"]  # noqa: Y015
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__free_bytes) -> _WhichOneofReturnType__free_bytes | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__history_ms) -> _WhichOneofReturnType__history_ms | None: ...
 
 Global___GetStatusResponse: _TypeAlias = GetStatusResponse  # noqa: Y015
 
@@ -716,6 +725,8 @@ Global___BackupTrailer: _TypeAlias = BackupTrailer  # noqa: Y015
 
 @_typing.final
 class Alarm(_message.Message):
+    """A node has reached a limit. Writes are refused unless a majority of the nodes has room."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     class _Kind:
@@ -726,27 +737,33 @@ class Alarm(_message.Message):
         DESCRIPTOR: _descriptor.EnumDescriptor
         KIND_UNSPECIFIED: Alarm._Kind.ValueType  # 0
         QUOTA: Alarm._Kind.ValueType  # 1
-        """The store has reached its quota: writes are refused."""
+        """The store has reached its quota."""
         LOW_SPACE: Alarm._Kind.ValueType  # 2
-        """The disk has too little free space left: writes are refused."""
+        """The disk has too little free space left."""
 
     class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
     KIND_UNSPECIFIED: Alarm.Kind.ValueType  # 0
     QUOTA: Alarm.Kind.ValueType  # 1
-    """The store has reached its quota: writes are refused."""
+    """The store has reached its quota."""
     LOW_SPACE: Alarm.Kind.ValueType  # 2
-    """The disk has too little free space left: writes are refused."""
+    """The disk has too little free space left."""
 
     KIND_FIELD_NUMBER: _builtins.int
     NODE_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
     HAS_HEADROOM_FIELD_NUMBER: _builtins.int
+    BY_OTHER_FILES_FIELD_NUMBER: _builtins.int
+    MAJORITY_HAS_ROOM_FIELD_NUMBER: _builtins.int
     kind: Global___Alarm.Kind.ValueType
     node: _builtins.str
     """The name of the node with the problem."""
     message: _builtins.str
     has_headroom: _builtins.bool
     """Transactions with `use_headroom` are still accepted."""
+    by_other_files: _builtins.bool
+    """With LOW_SPACE: other files use more of the disk than the store does."""
+    majority_has_room: _builtins.bool
+    """Writes continue without this node. Only the status of a leader has this field."""
     def __init__(
         self,
         *,
@@ -754,10 +771,12 @@ class Alarm(_message.Message):
         node: _builtins.str = ...,
         message: _builtins.str = ...,
         has_headroom: _builtins.bool = ...,
+        by_other_files: _builtins.bool = ...,
+        majority_has_room: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_headroom", b"has_headroom", "kind", b"kind", "message", b"message", "node", b"node"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_other_files", b"by_other_files", "has_headroom", b"has_headroom", "kind", b"kind", "majority_has_room", b"majority_has_room", "message", b"message", "node", b"node"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

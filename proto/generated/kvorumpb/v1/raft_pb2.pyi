@@ -190,7 +190,7 @@ class PeerNotice(_message.Message):
     held_us: _builtins.int
     @_builtins.property
     def alarms(self) -> _containers.RepeatedCompositeFieldContainer[_cluster_pb2.Alarm]:
-        """The current problems of the sender. The leader refuses writes while a member has an alarm."""
+        """The limits that the sender has reached. They tell the leader which members have room."""
 
     def __init__(
         self,

@@ -39,7 +39,7 @@ def test_sizes_add_up_over_pages_and_partitions(place) -> None:
 def test_the_command_in_the_error_of_a_full_quota_names_the_key(tmp_path) -> None:
     store = Store(tmp_path / "data")
     with open_sync(store.target) as kv:
-        app = kv.namespace(kv.namespaces.create("app", quota=2 * MIB).name)
+        app = kv.namespace(kv.namespaces.create("app", history=600, quota=2 * MIB).name)
         with pytest.raises(QuotaExceeded, match="`kvorum usage --namespace app`"):
             all(app.put("hot", Random(n).randbytes(200_000), type="bytes") for n in range(100))
         ran = store("usage", "--namespace", "app")

@@ -130,6 +130,7 @@ def _print_survey(survey: Survey) -> None:
             room.add_row(*node_view.space_row(status))
         console.out().print()
         console.out().print(room)
+    node_view.print_history(survey.answers.values())
     node_view.print_feature_level(survey.answers.values())
     node_view.print_alarms(survey.answers.values())
     node_view.print_security_warnings(survey.answers.values())
