@@ -140,6 +140,7 @@ nav:
           - reference/errors.md
           - reference/limits.md
           - reference/integrations.md
+          - reference/channels.md
       - Node.js API: reference/node-js.md
       - Other languages:
           - writing-a-client.md

@@ -27,6 +27,14 @@ for library in {LIBRARIES!r}:
         assert f"pip install '.[{library}]'" in error
 
 
+def test_the_channel_layer_names_its_extra() -> None:
+    program = "import sys; sys.modules['channels'] = None; import kvorum.integrations.channels"
+    ran = subprocess.run(
+        [sys.executable, "-c", program], capture_output=True, text=True, check=False
+    )
+    assert "pip install '.[channels]'" in ran.stderr
+
+
 def test_nothing_of_kvorum_imports_an_integration() -> None:
     outside = [path for path in CLIENT.rglob("*.py") if "integrations" not in path.parts]
     assert outside

@@ -26,6 +26,7 @@ from starlette.responses import Response
 import kvorum
 from kvorum import patterns
 from kvorum.integrations import cachelib, starlette
+from kvorum.integrations.channels import KvorumLayer
 from kvorum.integrations.django import get_store
 from kvorum.integrations.limits import KvorumStorage
 from tools.releases.observed_commands import TIMEOUT_SECONDS, key_paths
@@ -93,6 +94,12 @@ def _django_sessions() -> None:
     session.save()
 
 
+async def _channels(layer: KvorumLayer) -> None:
+    for channel in ("jobs", await layer.new_channel()):
+        await layer.group_add("room", channel)
+    await layer.group_send("room", {"type": "chat.message"})
+
+
 def double(number: int) -> int:
     return 2 * number
 
@@ -155,5 +162,7 @@ def observe() -> Iterator[str]:
     yield from _written("django-lock", kv, lock.acquire)
     lock.release()
     yield from _written("django-sessions", kv, _django_sessions)
+    layer = KvorumLayer(timeout=TIMEOUT_SECONDS)
+    yield from _written("channels", kv, lambda: asyncio.run(_channels(layer)))
     yield from _django_tasks()
     yield from (f"stored starlette {fact}" for fact in asyncio.run(_starlette()))

@@ -63,6 +63,7 @@ _SESSION: Final = Parts(
 _KINDS: Final = {
     # Without its record, a tag has its first generation again, which revives invalidated entries.
     "cache": _Kind({"cache:{}:": Parts("t:[^:]+")}),
+    "channels": _Kind({"channels:{}:": None}, keys.escape, default_name="asgi"),
     "chunked": _Kind(
         {
             "chunked:{}": Parts(),

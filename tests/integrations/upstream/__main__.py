@@ -1,4 +1,4 @@
-"""Runs the test suites of Django, cachelib, Flask-Caching and limits with kvorum.
+"""Runs the test suites of Django, channels_redis, cachelib, Flask-Caching and limits with kvorum.
 
     .venv/bin/python -m tests.integrations.upstream                       memory:, then three nodes
     .venv/bin/python -m tests.integrations.upstream --target kvorum://h1  one store
@@ -43,6 +43,7 @@ PYTEST = ("-m", "pytest", "-q", "-ra", "-p", "no:kvorum", "-p", "no:asyncio")
 NEEDS_CLASS = "expects an instance of SimpleCache or of its serializer"
 READS_ATTRIBUTE = "reads a private attribute of SimpleCache"
 OTHER_BACKENDS = "needs the client libraries of other backends"
+OF_CHANNELS_REDIS = "uses the internals of channels_redis"
 TOO_LARGE = "needs a moving window with 1,000,000 hits; kvorum refuses more than 10,000"
 
 SUITES = {
@@ -61,6 +62,26 @@ SUITES = {
     ),
     "cachelib": Suite(
         "cachelib", {"cachelib_tests.py": "test_kvorum.py"}, (*PYTEST, "test_kvorum.py")
+    ),
+    "channels": Suite(
+        "channels_redis",
+        {"channels_conftest.py": "conftest.py"},
+        ("-m", "pytest", "-q", "-ra", "-p", "no:kvorum", "test_core.py", "test_pubsub.py"),
+        {
+            f"tests/test_{name}": OF_CHANNELS_REDIS
+            for name in (
+                "core.py::test_random_reset__client_prefix",
+                "core.py::test_default_group_key_format",
+                "core.py::test_custom_group_key_format",
+                "core.py::test_receive_buffer_respects_capacity",
+                "pubsub.py::test_loop_instance_channel_layer_reference",
+                "pubsub.py::test_serialize",
+                "pubsub.py::test_deserialize",
+                "pubsub.py::test_multi_event_loop_garbage_collection",
+                "pubsub.py::test_auto_reconnect",
+            )
+        },
+        ("async-timeout",),
     ),
     "flask-caching": Suite(
         "Flask-Caching",
