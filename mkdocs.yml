@@ -75,6 +75,7 @@ nav:
           - changing-an-application.md
       - Other clients:
           - node-js.md
+          - jobs-over-http.md
           - other-languages.md
           - etcd.md
   - Patterns:

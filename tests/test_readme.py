@@ -54,6 +54,7 @@ WITHOUT_PROGRAMS = {
     *("docs/console.md", "docs/etcd.md", "docs/other-languages.md", "docs/patterns/protocol.md"),
     *("docs/glossary.md", "docs/faq.md", "docs/changelog.md", "docs/writing-a-client.md"),
     "docs/overlapping-requests.md",  # a rule, whose examples are in the pages of the frameworks
+    "docs/jobs-over-http.md",  # tests/e2e/web/test_job_routes.py runs its route
     "docs/node-js.md",  # tests/typescript runs its code
     "docs/django.md",  # tests/e2e/local/test_install.py runs its files
     *(

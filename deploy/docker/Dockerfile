@@ -12,7 +12,7 @@ WORKDIR /src
 # installs the packages.
 RUN ["python", "-m", "venv", "--without-pip", "/opt/kvorum"]
 COPY . .
-RUN ["pip", "--python", "/opt/kvorum/bin/python", "install", "--no-cache-dir", "--constraint", "constraints.txt", ".[node,etcd]"]
+RUN ["pip", "--python", "/opt/kvorum/bin/python", "install", "--no-cache-dir", "--constraint", "constraints.txt", ".[node,etcd,http]"]
 
 FROM ${PYTHON}
 LABEL org.opencontainers.image.title="kvorum" \

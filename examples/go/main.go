@@ -1,4 +1,4 @@
-// A client of kvorum: writes that are applied once, a transaction, a list and a watch.
+// A client of kvorum: writes that are applied once, a transaction, a stream, a list and a watch.
 // README.md explains how to run it.
 package main
 
@@ -338,6 +338,14 @@ func main() {
 	}
 	visitors.Wait()
 	fmt.Printf("visits: %s\n", must(kv.Get(ctx, &pb.GetRequest{Key: []byte("visits")})).Record.Value)
+
+	chat := newStream(kv, "chat:7")
+	for _, message := range []string{"hello", "how are you?", "bye"} {
+		if err := chat.append(ctx, message, 1000); err != nil {
+			log.Fatal(err)
+		}
+	}
+	fmt.Printf("chat: %s\n", must(chat.last(ctx, 2)))
 
 	list := &pb.ListRequest{Selection: &pb.ListRequest_Prefix{Prefix: []byte("user:")}, PageSize: 1}
 	for more := true; more; more = list.PageToken != "" {

@@ -257,6 +257,15 @@ def test_jobs_are_cancelled_and_schedules_are_listed_and_ended(every_store: Sync
     assert "has no schedules" in queue("schedules", MAILS).err
 
 
+def test_a_command_sets_and_replaces_a_schedule(every_store: SyncKV) -> None:
+    job = as_json("schedule", MAILS, "weekly", "1", "--every", "1d")["id"]
+    cron = ("--cron", "0 9 * * MON", "--timezone", "Europe/Berlin")
+    assert queue("schedule", MAILS, "weekly", '{"to": "ann"}', *cron).out == f"{job}\n"
+    [found] = sync.Queue(every_store, MAILS).schedules()
+    assert (found.value, found.schedule) == ({"to": "ann"}, "0 9 * * MON (Europe/Berlin)")
+    assert "either --cron or --every" in queue("schedule", MAILS, "weekly", "1").err
+
+
 def test_groups_are_shown_paused_and_resumed(every_store: SyncKV) -> None:
     ids = [queue("put", MAILS, "1", "--group", group).out.strip() for group in "abb"]
     assert queue("pause", MAILS, "a").out == "the group 'a' is paused\n"

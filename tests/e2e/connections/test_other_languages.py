@@ -14,6 +14,7 @@ from google.rpc import error_details_pb2, status_pb2
 
 import kvorum
 from kvorum._programs.local_cluster.cluster import LocalCluster
+from kvorum.patterns import Stream
 from kvorumpb.v1 import kv_pb2
 from tests.support.cluster.clusters import LASTING_LEADER
 from tests.support.eventually import DEADLINE_SECONDS
@@ -84,6 +85,7 @@ async def test_a_client_prints_what_its_readme_says_through_failures(
             await empty_cluster.restart(node.name)
         in_two_parts = "x" * (3 << 20)
         async with kvorum.open(empty_cluster.target, timeout=DEADLINE_SECONDS) as kv:
+            assert [one.value for one in await Stream(kv, "chat:7").last(1)] == ["bye"]
             await kv.put("user:3", "carol")
             await kv.put("user:4", in_two_parts)
         small, large = await lines(output, 2)

@@ -215,9 +215,7 @@ def put(
     data = infer_value.read_argument(value, "the job", as_text=as_text, as_bytes=as_bytes)
 
     async def work(kv: KV) -> None:
-        queue = Queue((await _place(kv, name)).kv, name, type="bytes")
-        if not foreign:
-            await require_own_keys(kv, "queue", name)
+        queue = await _for_new_jobs(kv, name, foreign=foreign)
         similar = None if await _has_jobs(kv, name) else await _similar(kv, name, cutoff=0.8)
         job = await queue.put(data, delay=delay, at=at, priority=priority, key=key, group=group)
         if as_json:
@@ -416,6 +414,49 @@ def resume(
 
 
 @app.command()
+def schedule(
+    name: QueueArgument,
+    key: Annotated[str, typer.Argument(help="The name of the schedule.")],
+    value: Annotated[str, typer.Argument(help="The value of the job. `-` reads stdin.")],
+    *,
+    cron: Annotated[
+        str | None, typer.Option(metavar="TIMES", help="Run the job at '30 9 * * MON', @daily.")
+    ] = None,
+    timezone: Annotated[
+        str | None, typer.Option(metavar="ZONE", help="The zone of --cron, if it is not UTC.")
+    ] = None,
+    every: Annotated[
+        float | None,
+        typer.Option(parser=seconds(), metavar=METAVAR, help="Run the job every 90, 5m, 1d."),
+    ] = None,
+    as_text: infer_value.TextOption = False,
+    as_bytes: infer_value.BytesOption = False,
+    foreign: ForeignOption = False,
+    as_json: JsonOption = False,
+    target: TargetOption = None,
+    namespace: NamespaceOption = None,
+    timeout: TimeoutOption = limits.DEFAULT_TIMEOUT_SECONDS,
+) -> None:
+    """Add a job that runs again and again, and print its ID.
+
+    Each deploy may repeat the command. With the same key, it replaces the value and the times.
+    """
+    if (cron is None) == (every is None):
+        raise typer.BadParameter("give either --cron or --every")
+    data = infer_value.read_argument(value, "the job", as_text=as_text, as_bytes=as_bytes)
+
+    async def work(kv: KV) -> None:
+        queue = await _for_new_jobs(kv, name, foreign=foreign)
+        job = await queue.schedule(key, data, every=every, cron=cron, timezone=timezone)
+        if as_json:
+            print_json({"id": job})
+        else:
+            print(job)
+
+    with_store(target, namespace, timeout, work, create=True)
+
+
+@app.command()
 def schedules(
     name: QueueArgument,
     *,
@@ -477,6 +518,13 @@ async def _place(kv: KV, name: str, *, only_reads: bool = False) -> Place:
     if await needs_partition(kv, name) and (found := await find_queues(kv, f"{name}:")):
         return choose_partition(found, f"the queue {name!r}", only_reads=only_reads)
     return Place(kv, name)
+
+
+async def _for_new_jobs(kv: KV, name: str, *, foreign: bool) -> Queue[bytes]:
+    queue = Queue((await _place(kv, name)).kv, name, type="bytes")
+    if not foreign:
+        await require_own_keys(kv, "queue", name)
+    return queue
 
 
 def _change(

@@ -7,7 +7,7 @@ import pkgutil
 import sys
 import traceback
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
@@ -39,6 +39,7 @@ from kvorum.sync import SyncKV
 
 if TYPE_CHECKING:
     from kvorum import KV
+    from kvorum._programs.cli.patterns.route import Route
     from kvorum.opening import Opening
 
 TypeOption = Annotated[
@@ -61,9 +62,13 @@ def _duration(help_text: str, least: float = 0.001) -> Any:
 def work(
     name: QueueArgument,
     handler: Annotated[
-        str, typer.Argument(help="The function that gets each job, as module:function.")
+        str, typer.Argument(help="The function that gets each job, as module:function, or a URL.")
     ],
     *,
+    secret_file: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="With a URL: sign the requests with this secret."),
+    ] = None,
     concurrency: Annotated[
         int,
         typer.Option(
@@ -111,6 +116,9 @@ def work(
     The function can be async or blocking. Its module can be in the current directory. `job.kv` is
     the store of the queue. KVORUM_TARGET and KVORUM_NAMESPACE are set too.
 
+    With a URL, the worker posts each job there (docs/jobs-over-http.md). A status 2xx finishes the
+    job, and 410 makes it dead. While the route refuses connections, jobs wait.
+
     At SIGTERM or Ctrl-C, the worker finishes its jobs within the grace period, releases the others,
     and exits with status 0. A second signal ends it at once.
     """
@@ -118,32 +126,45 @@ def work(
     async def run(kv: KV) -> None:
         # The handler's module usually has a second store.
         asyncio.get_running_loop().set_exception_handler(log_unless_spurious)
-        first, *others = [Queue(kv, one.strip(), type=value_type) for one in name.split(",")]
-        console.err().print(f"working on {name} with {handler}; Ctrl-C stops", markup=False)
-        await first.run(
-            function,
-            also=others,
-            concurrency=concurrency,
-            group_concurrency=group_concurrency,
-            processes=processes,
-            max_jobs_per_child=max_jobs_per_child,
-            time_limit=time_limit,
-            grace=grace,
-            until_empty=until_empty,
-            lease=lease,
-            max_attempts=max_attempts,
-            backoff=backoff,
-            stop=stop,
-            on_outcome=_print_json if as_json else _print_line,
+        first, *others = [
+            Queue(kv, one.strip(), type="bytes" if route else value_type) for one in name.split(",")
+        ]
+        where = f"{name} in {choose_target(target)}"
+        console.err().print(
+            f"working on {where} with {route or handler}; Ctrl-C stops", markup=False
         )
+        async with route or nullcontext():
+            await first.run(
+                function,
+                also=others,
+                concurrency=concurrency,
+                group_concurrency=group_concurrency,
+                processes=processes,
+                max_jobs_per_child=max_jobs_per_child,
+                time_limit=time_limit,
+                grace=grace,
+                until_empty=until_empty,
+                lease=lease,
+                max_attempts=max_attempts,
+                backoff=backoff,
+                stop=stop,
+                on_outcome=_print_json if as_json else _print_line,
+            )
         if OpenStore.current is None:  # `kvorum shell` goes on.
             limit_exit()
 
+    route = None
+    if "://" in handler:
+        if processes or reload:
+            raise InvalidArgument("--processes and --reload are only for a function, not for a URL")
+        route = _route(handler, value_type, secret_file, time_limit)
+    elif secret_file is not None:
+        raise InvalidArgument("--secret-file is only for a URL, not for a function")
     if reload and reloading.supervise(Path.cwd()):
         return
     # Also a signal during the import stops with status 0.
     with stop_or_signals(None) as stop, _shared_with_handler(target, namespace):
-        function = _import(handler)
+        function: Callable[[Any], object] = route or _import(handler)
         _show_log()
         place = _in_this_thread if is_async(function) and not processes else _in_store
         with_store(target, namespace, timeout, run, create=not until_empty, run=place)
@@ -174,13 +195,23 @@ def _shared_with_handler(target: str | None, namespace: str | None) -> AbstractC
     return exported(with_path(chosen, name), name)
 
 
+def _route(url: str, value_type: str, secret_file: Path | None, time_limit: float | None) -> Route:
+    try:
+        from kvorum._programs.cli.patterns.route import CONTENT_TYPES, Route  # noqa: PLC0415 - needs the extra
+    except ModuleNotFoundError as error:
+        raise InvalidArgument(
+            f"a worker with a URL needs {error.name}: run `pip install 'kvorum[http]'`"
+        ) from None
+    return Route(url, CONTENT_TYPES[value_type], secret_file, time_limit)
+
+
 def _import(handler: str) -> Callable[[Any], object]:
     """Import a function as `python -m` would: the current directory comes first."""
     module, _, function = handler.partition(":")
     if not all(part.isidentifier() for part in f"{module}.{function}".split(".")):
         raise InvalidArgument(
             f"{handler!r} is not a handler: write module:function, such as shop.tasks:send for the "
-            "function send in shop/tasks.py"
+            "function send in shop/tasks.py, or a URL that begins with http://"
         )
     if module.endswith(".py") and Path(module).is_file():
         raise InvalidArgument(f"leave out .py: write {module.removesuffix('.py')}:{function}")
