@@ -345,7 +345,7 @@ _ALWAYS_IN_THE_LOOP = (
     "flags/local_copy.py",
     "near_cache/updater.py",
     "queue/attempt.py",
-    "queue/consumer.py",
+    "queue/intake.py",
     "queue/results.py",
     "queue/search.py",
     "queue/taken_job.py",

@@ -98,6 +98,9 @@ BODIES: Final = {
 """The statements of methods that differ from their counterparts. A reader waits in the event loop,
 and takes its entries in the calling thread."""
 
+RESULTS: Final = {"Consumer.take": "HeldJob"}
+"""The coroutines whose result is None, or an object of a class that needs a conversion."""
+
 AROUND: Final = {"Queue.run": "stop_or_signals(stop) as flag"}
 """These methods handle signals, which only the calling thread can do. `flag` replaces `stop`."""
 
@@ -356,6 +359,7 @@ def find_given(source: Source) -> set[str]:
         for name in source.classes()
         if (is_iterator(method) and mentions(method.returns, name))
         or (name != owner.name and creates(method, name))
+        or name == RESULTS.get(f"{owner.name}.{method.name}")
     }
 
 
@@ -428,10 +432,18 @@ def pattern_method(
             return f"return toolkit.iterate(self._kv, {call}, {name})"
         if creates(method, name):
             return f"return {name}({call}, self._kv)"
-    if block := AROUND.get(f"{owner.name}.{method.name}"):
+    return at_once(owner, method) + pattern_run(f"{owner.name}.{method.name}", method, call)
+
+
+def pattern_run(name: str, method: Function, call: str) -> str:
+    """Return the statements that run the call of a method, and return its result."""
+    if result := RESULTS.get(name):
+        found = pattern_call(method, "self._kv", call).replace("return", "found =", 1)
+        return f"{found}\nreturn None if found is None else {result}(found, self._kv)"
+    if block := AROUND.get(name):
         call = call.replace("stop=stop", "stop=flag")
         return f"with {block}: {pattern_call(method, 'self._kv', call)}"
-    return at_once(owner, method) + pattern_call(method, "self._kv", call)
+    return pattern_call(method, "self._kv", call)
 
 
 def pattern_constructor(owner: ast.ClassDef, method: Function) -> str:

@@ -72,9 +72,11 @@ if TYPE_CHECKING:
     from kvorum.patterns.pagination import Paginator
     from kvorum.patterns.queue import (
         BlockingJob,
+        Consumer,
         DeadJob,
         FinalError,
         GroupStatistics,
+        HeldJob,
         Job,
         JobInfo,
         JobPage,
@@ -120,7 +122,7 @@ _LAZY_NAMES = {
     ".queue": (
         *("BlockingJob", "DeadJob", "FinalError", "GroupStatistics", "Job", "JobInfo", "JobPage"),
         *("JobState", "Outcome", "Postpone", "Queue", "QueueStatistics", "RetriedJobs"),
-        *("RetryLater", "queue_names"),
+        *("Consumer", "HeldJob", "RetryLater", "queue_names"),
     ),
     ".rate_limiter": ("RateDecision", "RateDecisions", "RateLimiter", "RateStanding"),
     ".sessions": ("Session", "SessionPage", "SessionStore"),
@@ -143,6 +145,7 @@ __all__ = [
     "CacheStatistics",
     "Caller",
     "Collection",
+    "Consumer",
     "Context",
     "Count",
     "Counter",
@@ -156,6 +159,7 @@ __all__ = [
     "Flag",
     "GroupStatistics",
     "Held",
+    "HeldJob",
     "Index",
     "ItemResult",
     "Job",

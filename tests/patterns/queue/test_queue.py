@@ -15,8 +15,7 @@ from kvorum import KV, Conflict, InvalidArgument, LimitExceeded, UniqueViolation
 from kvorum.patterns import Queue
 from kvorum.patterns.queue import layout, search
 from kvorum.patterns.queue import queue as module
-from kvorum.patterns.queue.layout import JobPlace, QueueKeys
-from kvorum.patterns.queue.taken_job import TakenJob
+from kvorum.patterns.queue.layout import JobPlace
 from tests.support.client.jobs import finish, take, worker
 from tests.support.client.round_trips import RoundTrips
 from tests.support.client.targets import on_every_kind
@@ -69,9 +68,9 @@ async def test_each_step_is_one_round_trip(kv: KV, round_trips: RoundTrips) -> N
 async def test_a_worker_waits_without_polling(kv: KV, round_trips: RoundTrips) -> None:
     queue, done = Queue(kv, "emails"), list[Any]()
     async with worker(queue, done):
-        await eventually(lambda: round_trips.count == 1)
+        await eventually(lambda: round_trips.count == 2)  # It reads, and joins the idle workers.
         await asyncio.sleep(0.3)
-        assert round_trips.count == 1
+        assert round_trips.count == 2
         await queue.put("a")
         await eventually(lambda: done == ["a"])
 
@@ -91,31 +90,23 @@ async def test_a_worker_that_keeps_up_keeps_its_watch(
 
     work = consume() if loop == "consume" else queue.run(id, on_outcome=done.put)
     working = asyncio.create_task(work)
-    await eventually(lambda: round_trips.count == 1)
+    await eventually(lambda: round_trips.count == 2)
     for _ in range(3):
         await queue.put("a")
         await done.get()
+    assert round_trips.count == 2 + 3 * 3  # It has read the places only once.
     await cancel(working)
-    assert round_trips.count == 1 + 3 * 3  # It has read the places only once.
 
 
-async def test_a_worker_that_lags_behind_its_watch_reads_the_places_again(
-    memory: KV, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(search, "_FRESH_SECONDS", 0.01)
-    queue, finder = Queue(memory, "emails"), search.Search(memory, QueueKeys("emails"))
-    taking = asyncio.create_task(finder.take(60))
-    await eventually(lambda: finder._watch is not None)
-    take_job = TakenJob.take
-
-    async def take_late(*args: Any) -> TakenJob | None:
-        await asyncio.sleep(0.05)
-        return await take_job(*args)
-
-    monkeypatch.setattr(TakenJob, "take", take_late)
-    await queue.put("a")
-    await taking
-    assert finder._watch is None
+async def test_a_worker_that_lags_behind_its_watch_takes_the_urgent_job_first(memory: KV) -> None:
+    queue = Queue(memory, "emails")
+    async with queue.consumer() as consumer:
+        assert await consumer.take(0.01) is None
+        for number in range(50):
+            await queue.put(number)
+        await queue.put("urgent", priority=1)
+        await eventually(lambda: consumer._intake._lanes[0].search._watching is None)
+        assert (await consumer.take()).value == "urgent"
 
 
 @on_every_kind

@@ -11,7 +11,7 @@ from kvorum import QuotaExceeded, keys
 from kvorum._programs.admin.access import AccessAdmin
 from kvorum.patterns import FinalError, Queue
 from kvorum.patterns.permissions import prefixes
-from kvorum.patterns.queue import consumer, layout, listing, search
+from kvorum.patterns.queue import intake, layout, listing, search
 from kvorum.patterns.queue.failures import Failure
 from kvorum_node.requests.shortage import Quota, Shortage
 from tests.patterns.queue import child_handlers
@@ -36,7 +36,7 @@ class Space:
 def space(monkeypatch):
     space = Space()
     monkeypatch.setattr(Quota, "refusal", lambda _: space.shortage)
-    monkeypatch.setattr(consumer, "_RETRY_SECONDS", 0.02)
+    monkeypatch.setattr(intake, "_RETRY_SECONDS", 0.02)
     return space
 
 

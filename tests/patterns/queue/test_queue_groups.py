@@ -144,13 +144,18 @@ async def test_several_jobs_begin_in_order(memory: KV) -> None:
     jobs = [await take(queue, group_concurrency=3) for _ in range(3)]
     assert ([job.value for job in jobs], await drain(queue, group_concurrency=3)) == ([0, 1, 2], [])
     async with jobs[0]:
-        raise ValueError("its retry holds up the group")
-    for job in jobs[1:]:
+        raise ValueError("its retry uses one place")
+    assert await drain(queue, group_concurrency=3) == []
+    async with jobs[1]:
+        pass
+    fourth = await take(queue, group_concurrency=3)
+    assert (fourth.value, await drain(queue, group_concurrency=3)) == (3, [])
+    for job in jobs[2], fourth:
         async with job:
             pass
-    assert await drain(queue, group_concurrency=3) == []
+    assert await drain(queue, group_concurrency=3, concurrency=3) == [4, 5]
     await advance(memory, 60)
-    assert await drain(queue, group_concurrency=3, concurrency=3) == [0, 3, 4, 5]
+    assert await drain(queue, group_concurrency=3) == [0]
     assert not await memory.list("queue:")
 
 
@@ -263,8 +268,9 @@ async def test_rivals_keep_the_order(memory: KV, seed: int, several: int) -> Non
         for group in "abc":
             await queue.resume(group)
         async with asyncio.timeout(15):  # A missed change would wait for 20 s.
-            while await memory.list("queue:", limit=1):  # noqa: ASYNC110 - it has no event
+            while any(":idle:" not in one.key for one in await memory.list("queue:")):  # noqa: ASYNC110 - it has no event
                 await asyncio.sleep(0.01)
         stop.set()
+    assert not await memory.list("queue:")
     assert begun == expected
     assert max(peaks) <= several

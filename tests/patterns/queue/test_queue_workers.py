@@ -16,7 +16,7 @@ import kvorum
 from kvorum import KV, Closed, DeadlineExceeded, NoNodeReachable
 from kvorum._calls import renewed_lease
 from kvorum.patterns import Job, Queue, sync
-from kvorum.patterns.queue import consumer, layout, search, taken_job
+from kvorum.patterns.queue import intake, layout, search, taken_job
 from kvorum.patterns.queue.layout import QueueKeys, Window
 from kvorum.patterns.queue.taken_job import TakenJob
 from kvorumpb.v1.kv_pb2 import Call, Reply
@@ -247,11 +247,12 @@ async def test_after_an_outage_a_worker_lets_the_others_report_their_jobs(
         async with late:
             pass
 
-    other = search.Search(memory, QueueKeys("emails"))
-    other._read_at = other.loop.time() - 1000
+    other = queue.consumer()
+    other._intake._lanes[0].search._read_at = asyncio.get_running_loop().time() - 1000
     with monkeypatch.context() as patched:
         patched.setattr(asyncio, "sleep", report)
-        assert (await other.take(60)).attempt == 1
+        assert (await other.take()).attempt == 1
+    await other.close()
     assert late._attempt.state == "finished"
 
 
@@ -337,7 +338,7 @@ async def test_a_job_that_is_done_is_finished_although_the_worker_is_cancelled(m
 async def test_a_store_that_is_away_is_waited_for(
     memory: KV, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(consumer, "_RETRY_SECONDS", 0.01)
+    monkeypatch.setattr(intake, "_RETRY_SECONDS", 0.01)
     queue, attempts, carry = Queue(memory, "emails"), list[int](), memory._backend.call
     away, states = asyncio.Event(), list[Any]()
     away.set()
@@ -369,7 +370,7 @@ async def test_a_store_that_is_away_is_waited_for(
 async def test_the_error_of_one_worker_does_not_disturb_the_others(
     memory: KV, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(consumer, "_RETRY_SECONDS", 0.01)
+    monkeypatch.setattr(intake, "_RETRY_SECONDS", 0.01)
     queue, done, take_job = Queue(memory, "emails"), list[Any](), TakenJob.take
     failed = asyncio.Event()
 
@@ -434,7 +435,7 @@ async def test_a_worker_that_waits_for_long_reads_again(
     monkeypatch.setattr(search, "_IDLE_SECONDS", 0.05)
     with counting(memory) as round_trips:
         async with worker(Queue(memory, "emails"), []):
-            await eventually(lambda: round_trips.count == 3)
+            await eventually(lambda: round_trips.count >= 4)
 
 
 ENDING = """

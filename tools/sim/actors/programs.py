@@ -28,7 +28,7 @@ from kvorum._transport.connection import Connection
 from kvorum.errors import Closed, Compacted, Conflict, KvorumError
 from kvorum.patterns import Election, Job, Lock, Queue, Term, election
 from kvorum.patterns.near_cache import near_cache, updater
-from kvorum.patterns.queue import consumer, queue, records, search
+from kvorum.patterns.queue import intake, queue, records, search
 from kvorum.patterns.shared import leases, wait_queue
 from kvorum_node.raft.types import DEFAULT_GROUP
 from kvorumpb.v1.kv_pb2 import Call, Reply
@@ -92,7 +92,7 @@ def adapted_patterns(random: Random) -> Iterator[None]:
         mock.patch.object(renewed_lease, "_RETRY_SECONDS", 0.01),
         mock.patch.object(leases, "this_process", return_value="simulated"),
         mock.patch.object(election, "_RETRY_SECONDS", 0.01),
-        mock.patch.object(consumer, "_RETRY_SECONDS", 0.01),
+        mock.patch.object(intake, "_RETRY_SECONDS", 0.01),
         # The time of a client only affects the order of the jobs.
         mock.patch.object(queue, "datetime", mock.Mock(now=lambda _: _NEW_YEAR)),
         mock.patch.object(records, "_last_time", _NEW_YEAR.replace(year=1970)),

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Awaitable, Iterator
 from contextlib import (
     AbstractAsyncContextManager,
     AsyncExitStack,
+    ExitStack,
     asynccontextmanager,
     contextmanager,
 )
@@ -37,7 +38,7 @@ _LEASE_LOST: Final = (
 
 
 class Attempt[T]:
-    """A job that a worker has taken, for one `async with`."""
+    """A job that a worker has taken, for one `async with`, or from `hold` until `end`."""
 
     def __init__(
         self,
@@ -49,6 +50,7 @@ class Attempt[T]:
     ) -> None:
         self.kv: Final = kv or taken.kv
         """The store as the program has given it to the queue."""
+        self.queue: Final = taken.queue
         self.id: Final = taken.job.place.job
         self.run_id: Final = taken.job.run_id
         self.group: Final = taken.job.place.group_name
@@ -67,6 +69,7 @@ class Attempt[T]:
         self._block: AbstractAsyncContextManager[None] | None = None
         self._limit: asyncio.Timeout | None = None
         self._contexts = AsyncExitStack()
+        self._held = ExitStack()
 
     @property
     def value(self) -> T:
@@ -78,6 +81,21 @@ class Attempt[T]:
             return keys.parse_time(self._taken.job.due)
         except InvalidArgument as error:
             raise damaged(self._taken.record_key, str(error)) from None
+
+    @property
+    def has_lease(self) -> bool:
+        return self._taken.lease.seconds_left > 0
+
+    def hold(self) -> None:
+        """Renew the lease without a block, until `end` or `release`."""
+        self._held.enter_context(self._taken.in_use())
+        self._taken.lease.keep()
+
+    async def end(self, error: BaseException | None) -> None:
+        """Write the outcome of a job without a block, as if a block had ended with this error."""
+        with self._held:
+            self._taken.lease.stop()
+            await self._conclude(error, is_lost=False)
 
     @contextmanager
     def finishing(self, atomic: Atomic) -> Iterator[None]:
@@ -125,6 +143,8 @@ class Attempt[T]:
         """Let another worker take the job. This attempt does not count."""
         if self.state is None:
             self.state = "released"
+            self._held.close()
+            self._taken.lease.stop()
             await self._taken.release()
 
     async def give_up(self) -> None:
@@ -138,11 +158,10 @@ class Attempt[T]:
     async def __aenter__(self) -> None:
         await self._contexts.enter_async_context(keep_open(self._taken.kv))
         self._contexts.enter_context(running(self.id, self.number, current_caller()))
-        self._contexts.enter_context(self._taken.in_use())
-        lease = self._taken.lease
-        lease.keep()
+        self._contexts.enter_context(self._held)
+        self.hold()
         if not self.is_in_thread and not isinstance(current_caller(), int):
-            self._block = lease.until_lost()
+            self._block = self._taken.lease.until_lost()
             await self._block.__aenter__()
 
     async def __aexit__(
@@ -161,13 +180,16 @@ class Attempt[T]:
             if not is_lost and _interrupts_worker(error):
                 await self.release()
                 return False
-            failure = None if error is None or is_lost else self._log(error)
-            if self.state is None:
-                await self._confirm(self._settle(failure, is_lost=is_lost))
-            elif self.state == "finished":
-                await self._taken.tidy_up()
+            await self._conclude(error, is_lost=is_lost)
         # SystemExit has to end the worker, because it can also come from a signal handler.
         return isinstance(error, Exception | asyncio.CancelledError | None)
+
+    async def _conclude(self, error: BaseException | None, *, is_lost: bool) -> None:
+        failure = None if error is None or is_lost else self._log(error)
+        if self.state is None:
+            await self._confirm(self._settle(failure, is_lost=is_lost))
+        elif self.state == "finished":
+            await self._taken.tidy_up()
 
     def _log(self, error: BaseException) -> Failure:
         failure = Failure.of(error)

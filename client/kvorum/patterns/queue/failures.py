@@ -75,6 +75,10 @@ class Failure:
         parts = tuple(map(_storable, traceback.format_exception(error)))
         return cls(describe(error), parts, is_final=isinstance(error, FinalError))
 
+    @classmethod
+    def of_text(cls, reason: str) -> Failure:
+        return cls(_storable(reason))
+
     def short_traceback(self) -> str | None:
         """Return the end of the traceback, which has the innermost frames."""
         kept: list[str] = []

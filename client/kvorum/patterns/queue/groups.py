@@ -7,10 +7,12 @@ finished, dead or deleted. The keys are in layout.py.
 
 Rules of this file:
 
-- A job is admitted if all jobs before it in the line are running, and are fewer than the worker's
-  `group_concurrency`. It gets the current time, so the groups take turns.
+- A job is admitted if the jobs before it in the line are fewer than the worker's
+  `group_concurrency`, and if each of them is running, is delayed, or waits for a retry. It gets the
+  current time, so the groups take turns.
 - Whatever may let a job advance also marks its group as *changed*, in the same transaction. That
-  needs no read and no check, so it never makes `put_to` or `Job.finish` fail.
+  needs no read and no check, so it never makes `put_to` or `Job.finish` fail. The exception is a
+  worker that finishes a job and knows the next one: it admits this job itself (successors.py).
 - Workers look only at changed groups, many at a time. The transaction that deletes the mark checks
   all that the decision depends on. So no change is missed, and other groups cost nothing.
 - No job of a paused group is admitted. One that was admitted earlier is moved behind again by the
@@ -18,10 +20,13 @@ Rules of this file:
 """
 
 import json
+import math
+from asyncio import get_running_loop
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
+from itertools import batched, islice
 from typing import Final
 
 from kvorum import keys
@@ -46,6 +51,9 @@ _STEPS_OF_GROUP: Final = 7
 """Each job that may run at once needs up to two more."""
 _TRIMMED_ENTRIES: Final = 50
 """So many more entries are read after some have belonged to cancelled jobs."""
+_SPAN_ENTRIES: Final = 200
+"""The numbers that a list of a line covers at first. It is more than a list returns."""
+_MAX_SPANS: Final = 10_000
 
 
 def check_concurrency(count: int) -> int:
@@ -67,13 +75,27 @@ class _Member:
     job: JobRecord | None = None
     """None if the job has left the line."""
     waits_at: str | None = None
-    """The key of its place, if it is admitted and not running."""
+    """The key of its place, if it is ready, and no worker has taken it yet."""
     delay: timedelta | None = None
     """What remains of the delay of a job that is behind."""
 
     @property
     def number(self) -> int:
         return int(self.entry.key.rpartition(":")[2])
+
+
+@dataclass(frozen=True, slots=True)
+class _Span:
+    """The numbers among which the first entries of a line are.
+
+    A list passes the tombstones in its range. So it begins where the last one has found the first
+    entry, and it has an end: an earlier line of the group may have had much higher numbers.
+    """
+
+    created: int = 0
+    """The revision at which the line has begun."""
+    first: int = 1
+    end: int = 1 + _SPAN_ENTRIES
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,12 +124,37 @@ class Groups:
         self._is_trimming = False
         self._settled = 0
         """All marks up to this revision have been handled."""
+        self._reported: dict[str, tuple[int, float]] = {}
+        """The marks that the watch has reported: their revisions, and since when they wait."""
+        self._spans: dict[str, _Span] = {}
+        """For old lines. The line that was read last is at the end."""
 
-    def are_changed(self, changes: Changes[None]) -> bool:
-        """Whether a watch reports a mark that may still exist."""
-        return changes.revision > self._settled and any(
-            change.kind == "put" and change.key.startswith(self._keys.changed) for change in changes
-        )
+    @property
+    def reported(self) -> int:
+        """How many changed groups the watch has reported."""
+        return len(self._reported)
+
+    @property
+    def reported_since(self) -> float:
+        """Since when the first of them waits, on the event loop's clock."""
+        return next((since for _, since in self._reported.values()), math.inf)
+
+    def apply(self, changes: Changes[None]) -> None:
+        for change in changes:
+            if not change.key.startswith(self._keys.changed):
+                continue
+            if change.kind != "put":
+                self._reported.pop(change.key, None)
+            elif changes.revision > self._settled:
+                _, since = self._reported.get(change.key, (0, get_running_loop().time()))
+                self._reported[change.key] = changes.revision, since
+
+    def forget_reported(self) -> None:
+        self._reported.clear()
+
+    async def advance_reported(self) -> None:
+        """Handle one batch of the changed groups that the watch has reported."""
+        await self._handle(list(islice(self._reported, self._batch)))
 
     async def advance(self) -> bool:
         """Handle one batch of changed groups. Return False if more of them may remain."""
@@ -118,42 +165,76 @@ class Groups:
             limit=self._batch,
             keys_only=True,
         )
-        is_done = True
-        if marks.entries:
-            lines = await self._read_lines(marks.entries)
-            writing = self._kv.atomic().use_headroom()
-            self._is_trimming = False
-            for mark, line in zip(marks, lines, strict=False):
-                if self._plan(writing, line):
-                    writing.delete(mark.key)
-                else:
-                    is_done = False
-            if not await _commit(writing, can_shrink=len(lines) > 1):
-                self._batch = max(len(lines) // 2, 1)
-                return False
-            self._batch = min(self._batch * 2, self._max_batch)
-            is_done &= len(lines) == len(marks)
+        is_done = await self._handle([mark.key for mark in marks]) if marks.entries else True
+        if is_done is None:
+            return False
         self._after = "" if marks.complete else marks.entries[-1].key
         if after or not (is_done and marks.complete):
             return False
         self._settled = marks.revision
         return True
 
-    async def _read_lines(self, marks: Sequence[Entry[None]]) -> list[_Line]:
+    async def _handle(self, marks: Sequence[str]) -> bool | None:
+        """Return whether all the marks were deleted. None after a conflict."""
+        lines, deleted = await self._read_lines(marks), []
+        writing = self._kv.atomic().use_headroom()
+        self._is_trimming = False
+        for mark, line in zip(marks, lines, strict=False):
+            if self._plan(writing, line):
+                writing.delete(mark)
+                deleted.append(mark)
+        if (revision := await _commit(writing, can_shrink=len(lines) > 1)) is None:
+            self._batch = max(len(lines) // 2, 1)
+            return None
+        self._batch = min(self._batch * 2, self._max_batch)
+        for mark in deleted:
+            if mark in self._reported and self._reported[mark][0] <= revision:
+                del self._reported[mark]
+        return len(deleted) == len(marks)
+
+    async def _list_lines(self, groups: Sequence[str], limit: int) -> tuple[list[_Line], bool]:
+        """Read the first entries. Also return whether any job that is behind has a delay."""
+        spans = {group: self._spans.pop(group, _Span()) for group in groups}
+        lines: dict[str, _Line] = {}
+        while True:
+            reading = self._kv.atomic().list(f"{self._keys.holds}behind:", limit=1, keys_only=True)
+            for group, span in spans.items():
+                line = self._keys.line(group)
+                start, end = f"{line}{span.first:019}", f"{line}{span.end:019}"
+                reading.list(start=start, end=end, limit=limit, type="bytes")
+                reading.get(f"{line}state", type="bytes")
+                reading.get(self._keys.paused + group, type="bytes")
+            delays, *results = (await reading.commit()).results
+            read, spans = zip(spans.items(), batched(results, 3, strict=True), strict=True), {}
+            for (group, span), (page, state, pause) in read:
+                created, last = _extent(state)
+                if span.first > 1 and span.created != created:
+                    spans[group] = _Span(created, 1, last + _SPAN_ENTRIES)
+                elif page.complete and last >= span.end:
+                    spans[group] = _Span(created, span.first, last + _SPAN_ENTRIES)
+                else:
+                    lines[group] = found = _line_of(group, page, state, pause)
+                    first = found.members[0].number if found.members else last + 1
+                    self._remember(group, created, first)
+            if not spans:
+                return [lines[group] for group in groups], bool(delays.entries)
+
+    def _remember(self, group: str, created: int, first: int) -> None:
+        if first > _SPAN_ENTRIES // 2:
+            self._spans[group] = _Span(created, first, first + _SPAN_ENTRIES)
+            if len(self._spans) > _MAX_SPANS:
+                del self._spans[next(iter(self._spans))]
+
+    async def _read_lines(self, marks: Sequence[str]) -> list[_Line]:
         """Read the lines with their jobs. If these are large, leave out the last lines."""
-        groups = [mark.key.removeprefix(self._keys.changed).partition(":")[0] for mark in marks]
+        groups = [mark.removeprefix(self._keys.changed).partition(":")[0] for mark in marks]
         limit = self.concurrency + (_TRIMMED_ENTRIES // len(groups) if self._is_trimming else 0)
-        reading = self._kv.atomic().list(f"{self._keys.holds}behind:", limit=1, keys_only=True)
-        for group in groups:
-            reading.list(self._keys.line(group), limit=limit, type="bytes")
-            reading.get(self._keys.paused + group, type="bytes")
-        delays, *results = (await reading.commit()).results
-        lines = list(map(_line_of, groups, results[::2], results[1::2], strict=True))
+        lines, has_delays = await self._list_lines(groups, limit)
         lines = await self._read_jobs(lines)
         members = [member for line in lines for member in line.members]
         if self.concurrency > 1:
             await self._find_waiting(members)
-        if delays.entries:
+        if has_delays:
             await enter_event_loop()
             await gather_or_cancel(map(self._read_delay, members))
         return lines
@@ -188,10 +269,9 @@ class Groups:
 
     async def _find_waiting(self, members: list[_Member]) -> None:
         places = [
-            (member, f"{self._keys.places}{place}")
+            (member, f"{self._keys.places}{member.job.place}")
             for member in members
-            if member.job is not None and member.job.place.area != "behind"
-            for place in {member.job.place, member.job.place.ready}
+            if member.job is not None and member.job.place.area == "ready"
         ]
         if places:
             reading = self._kv.atomic()
@@ -207,7 +287,7 @@ class Groups:
             member.delay = timedelta(seconds=seconds) if seconds else None
 
     def _plan(self, writing: Atomic, line: _Line) -> bool:
-        """Add the checks and writes for a group. Return False if more entries must be read."""
+        """Add the checks and writes for a group. Return False if it must be read again."""
         running = 0
         for member in line.members:
             entry, record, job = member.entry, member.record, member.job
@@ -216,7 +296,8 @@ class Groups:
                 writing.check(record.key, revision=record.revision)
                 if job.place.area == "behind":
                     self._admit(writing, member, job, is_paused=line.is_paused)
-                    return True
+                    # The worker that takes a ready job marks the group. Nobody does for a delay.
+                    return line.is_paused or member.delay is None or running + 1 == self.concurrency
                 if member.waits_at is not None:
                     writing.check(member.waits_at, exists=True)
                     return True
@@ -237,38 +318,61 @@ class Groups:
         return line.is_complete
 
     def _admit(self, writing: Atomic, member: _Member, job: JobRecord, *, is_paused: bool) -> None:
-        behind = job.place
         if is_paused:
-            writing.check(self._keys.paused + behind.group, exists=True)
-            return
-        writing.delete(f"{self._keys.places}{behind}")
-        if member.delay is None:
-            now = keys.time(distinct(datetime.now(UTC) + moved_time(self._kv).ahead()))
-            place = replace(behind, area="ready", time=now, number=member.number)
+            writing.check(self._keys.paused + job.place.group, exists=True)
         else:
-            writing.delete(f"{self._keys.holds}{behind}")
-            place = replace(behind, area="later", number=member.number)
-        admitted = replace(job, place=place, first_due=job.due)
-        write_job(writing, self._keys, admitted, delay=member.delay)
+            admit(self._kv, writing, self._keys, job, member.number, member.delay)
 
 
-def _line_of(group: str, page: Page[bytes], pause: Entry[bytes] | None) -> _Line:
-    members, state = [], None
-    for entry in page:
-        if entry.key.endswith(":state"):
-            state = entry
-        elif entry.key.rpartition(":")[2].isdecimal():
-            members.append(member := _Member(entry, None))
-            with suppress(*DAMAGE):
-                member.first_place = JobPlace.parse(json.loads(entry.value))
+def admit(  # noqa: PLR0917 - all of them are needed
+    kv: KV, atomic: Atomic, grouped: QueueKeys, job: JobRecord, number: int, delay: timedelta | None
+) -> JobPlace:
+    """Move a job that is behind to where workers take it, and return this place."""
+    behind = job.place
+    atomic.delete(f"{grouped.places}{behind}")
+    if delay is None:
+        place = replace(behind, area="ready", time=ready_time(kv), number=number)
+    else:
+        atomic.delete(f"{grouped.holds}{behind}")
+        place = replace(behind, area="later", number=number)
+    write_job(atomic, grouped, replace(job, place=place, first_due=job.due), delay=delay)
+    return place
+
+
+def ready_time(kv: KV) -> str:
+    return keys.time(distinct(datetime.now(UTC) + moved_time(kv).ahead()))
+
+
+def first_place_in(entry: Entry[bytes]) -> JobPlace | None:
+    """Decode an entry of a line. None if its job was deleted while it ran, or if it is damaged."""
+    with suppress(*DAMAGE):
+        return JobPlace.parse(json.loads(entry.value))
+    return None
+
+
+def _extent(state: Entry[bytes] | None) -> tuple[int, int]:
+    """Return the revision at which a line has begun, and the number of its last entry."""
+    if state is None:
+        return 0, 0
+    with suppress(*DAMAGE):
+        return state.created_revision, int(json.loads(state.value)["last"])
+    return state.created_revision, 0
+
+
+def _line_of(
+    group: str, page: Page[bytes], state: Entry[bytes] | None, pause: Entry[bytes] | None
+) -> _Line:
+    numbered = [entry for entry in page if entry.key.rpartition(":")[2].isdecimal()]
+    members = [_Member(entry, first_place_in(entry)) for entry in numbered]
     return _Line(group, members, state, page.complete, pause is not None)
 
 
-async def _commit(writing: Atomic, *, can_shrink: bool) -> bool:
-    """Return False after a conflict, or if the jobs are too large for one transaction."""
+async def _commit(writing: Atomic, *, can_shrink: bool) -> int | None:
+    """Return the revision. None after a conflict, or if the jobs are too large together."""
     try:
-        return (await writing.otherwise().commit()).succeeded
+        result = await writing.otherwise().commit()
     except LimitExceeded:
         if can_shrink:
-            return False
+            return None
         raise
+    return result.revision if result.succeeded else None

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from kvorum.atomic import Atomic, SyncAtomic
-from kvorum.errors import QuotaExceeded
+from kvorum.errors import Closed, QuotaExceeded
 from kvorum.kv import KV
 from kvorum.patterns.queue.layout import JobPlace, QueueKeys
 from kvorum.patterns.shared.leases import Lease
@@ -55,6 +55,8 @@ class JobLease(Lease):
         except QuotaExceeded as refusal:
             self.refusal = refusal
             raise
+        except Closed:
+            return False
         self.refusal = None
         return is_held
 

@@ -5,6 +5,7 @@
     queue:NAME:hold:PLACE    while it exists, nobody may take the job. It expires by itself
     queue:NAME:dead:ID       a job that has failed too often. The value is its key, or null
     queue:NAME:next:ID       the new value and schedule of a job that is running (scheduled_jobs.py)
+    queue:NAME:idle:TOKEN    a worker that waits for jobs (idle_workers.py)
 
 A PLACE is one of
 
@@ -63,6 +64,7 @@ _logger: Final = logging.getLogger("kvorum.patterns")
 _WINDOW: Final = 100
 """How many ready places and delayed places a worker reads."""
 _RUNNING_PAGE: Final = 1_000
+_MAX_IDLE_WORKERS: Final = 1_000
 _MAX_PLACE_BYTES: Final = limits.MAX_METADATA_BYTES // 8
 """A place must fit into the metadata of its job, even if JSON escapes all its characters."""
 
@@ -201,6 +203,8 @@ class Window:
     """The IDs of the scheduled jobs that have a replacement."""
     delays: tuple[Entry[None], ...]
     """The holds of the first delayed places."""
+    idle: tuple[Entry[None], ...]
+    """The records of the idle workers."""
     has_groups: bool
     """Whether the queue has any key of a group."""
     has_changed_groups: bool = False
@@ -231,7 +235,7 @@ class QueueKeys:
     """The keys of a queue. `places` and `holds` belong either to plain jobs or to groups."""
 
     def __init__(self, name: str, *, in_groups: bool = False) -> None:
-        self._name = name
+        self.name: Final = name
         self.prefix: Final = keys.prefix("queue", keys.check_name(name, "a queue"))
         self.index: Final = f"queue.{name}"
         """The unique index of the keys that jobs were given."""
@@ -243,11 +247,12 @@ class QueueKeys:
         self.paused: Final = f"{self.groups}paused:"
         self.dead: Final = f"{self.prefix}dead:"
         self.replacements: Final = f"{self.prefix}next:"
+        self.idle: Final = f"{self.prefix}idle:"
 
     @cached_property
     def grouped(self) -> QueueKeys:
         """The keys with the places and holds of groups."""
-        return QueueKeys(self._name, in_groups=True)
+        return QueueKeys(self.name, in_groups=True)
 
     def of(self, place: JobPlace) -> QueueKeys:
         """Return the keys among which this place is."""
@@ -270,9 +275,10 @@ class QueueKeys:
         self._list(reading, str(BEFORE_PARKED), "later;", _WINDOW)
         self._list(reading, "running:", "running;", _RUNNING_PAGE)
         reading.list(self.groups, limit=1, keys_only=True)
+        reading.list(self.idle, limit=_MAX_IDLE_WORKERS, keys_only=True)
         result = await reading.list(self.replacements, limit=_WINDOW, keys_only=True).commit()
         ready, ready_holds, later, later_holds, parked, parked_holds, *rest = result.results
-        running, holds, groups, replacements = rest
+        running, holds, groups, idle, replacements = rest
         due = self._free(later, later_holds)
         free = self._free(ready, ready_holds) + due + self._free(running, holds)
         free += self._free(parked, parked_holds)
@@ -290,6 +296,7 @@ class QueueKeys:
             due if has_backlog else [],
             replaced,
             later_holds.entries + parked_holds.entries,
+            idle.entries,
             bool(groups.entries),
         )
 

@@ -20,10 +20,11 @@ from kvorum.errors import (
     UniqueViolation,
 )
 from kvorum.kv import KV
-from kvorum.patterns.queue.consumer import Consumer
+from kvorum.patterns.queue.consumer import Consumer, check_limit
 from kvorum.patterns.queue.dead_jobs import OnJobs, delete_all, retry_all, revive
 from kvorum.patterns.queue.debouncing import supersede
 from kvorum.patterns.queue.groups import check_concurrency
+from kvorum.patterns.queue.intake import Intake, Source, Terms
 from kvorum.patterns.queue.job import Job, Outcome, job_of
 from kvorum.patterns.queue.layout import (
     Area,
@@ -33,6 +34,7 @@ from kvorum.patterns.queue.layout import (
     urgency,
 )
 from kvorum.patterns.queue.listing import Listing, read_pages, text_in
+from kvorum.patterns.queue.purging import purge
 from kvorum.patterns.queue.records import (
     JobRecord,
     check_group,
@@ -61,7 +63,6 @@ from kvorum.patterns.queue.reports import (
 from kvorum.patterns.queue.running_job import is_caller
 from kvorum.patterns.queue.scheduled_jobs import ScheduledJobs
 from kvorum.patterns.queue.schedules import schedule_of
-from kvorum.patterns.queue.search import Search
 from kvorum.patterns.queue.statistics import read_statistics
 from kvorum.patterns.queue.worker.runners import Handler, runner_factory
 from kvorum.patterns.queue.worker.worker import Worker
@@ -91,8 +92,9 @@ class Queue[T]:
     effects that a worker writes with `Job.finish` happen exactly once. Other effects can happen
     again if a worker dies, or cannot reach the store for as long as its lease.
 
-    Putting, taking and finishing a job cost one round trip each. Workers look for jobs once a
-    second, and wait for jobs without polling. Loops over `consume` of one `Queue` share this.
+    Putting, taking and finishing a job cost one round trip each. Busy workers look for jobs once a
+    second. Idle workers wait without polling, and only one of them tries to take a new job. Loops
+    over `consume` of one `Queue` count as one worker.
 
     `type` says how values are written. Jobs with a higher `priority` come first, and then the
     oldest ones. Several workers can change this order slightly. An int or a UUID as `name`, or as
@@ -114,14 +116,12 @@ class Queue[T]:
     def __init__(self, kv: KV, name: Id, *, type: ValueType | None = None) -> None:
         name = check_id("name", name)
         self._kv = check_one_partition(kv, name, "the queue")
-        self._given_kv = kv
-        """The store as the program has given it. Handlers get this one, because they may also use
-        other partitions and weaker reads."""
         self._name = name
         self._keys = QueueKeys(name)
-        self._searches: dict[int, Search] = {}
-        """For each `group_concurrency`, the search of the event loop that has last used it."""
+        self._intakes: dict[int, tuple[asyncio.AbstractEventLoop, Intake]] = {}
+        """For each `group_concurrency`, what the loops over `consume` of one event loop share."""
         self._codec: Codec[T] = codec_of(kv.value_type if type is None else type)
+        self._source = Source(self._keys, self._kv, kv, self._codec)
         self._listing = Listing(self._kv, self._keys, self._codec)
 
     async def put(
@@ -344,21 +344,42 @@ class Queue[T]:
         The loop ends when the event `stop` is set, also while it waits for a job.
         """
         check_stop(stop)
-        search = self._searches.get(check_concurrency(group_concurrency))
-        if search is None or search.loop is not asyncio.get_running_loop():
-            search = self._searches[group_concurrency] = self._new_search(group_concurrency)
-        consumer = self._consumer(lease, max_attempts, backoff, search)
+        loop, intake = self._intakes.get(check_concurrency(group_concurrency), (None, None))
+        if intake is None or loop is not asyncio.get_running_loop():
+            intake = Intake([self._source], group_concurrency)
+            self._intakes[group_concurrency] = asyncio.get_running_loop(), intake
+        terms = Terms(lease, max_attempts, backoff)
         try:
             while stop is None or not stop.is_set():
-                attempt = await unless_stopped(consumer.take(stop=stop), stop)
+                attempt = await unless_stopped(intake.take(terms, stop=stop), stop)
                 if attempt is None:
                     return
+                intake.free()  # Each loop limits itself to one job.
                 if stop is not None and stop.is_set():
                     await attempt.release()
                 elif attempt.state is None:
                     yield job_of(attempt)
         finally:
-            await consumer.close()
+            await intake.rest()
+
+    def consumer(
+        self,
+        *,
+        also: Sequence[Queue[T]] = (),
+        limit: int | None = 1,
+        lease: Duration = 60,
+        max_attempts: int | Callable[[T], int] = 10,
+        backoff: Duration | Callable[[T], Duration] = 10,
+        group_concurrency: int = 1,
+    ) -> Consumer[T]:
+        """Return an object that takes jobs, which the program ends later. Close it in the end.
+
+        It takes jobs from this queue and those in `also` in turn, and holds up to `limit` of them
+        at a time. None is no limit. The other parameters are those of `consume`.
+        """
+        sources = [self._source, *_sources_of(also, "also")]
+        intake = Intake(sources, group_concurrency, check_limit(limit), takes_more=True)
+        return Consumer(intake, Terms(lease, max_attempts, backoff), _sources_of)
 
     async def run(
         self,
@@ -405,17 +426,10 @@ class Queue[T]:
             on_outcome: is called in this process after each attempt, in the event loop or a thread.
         """
         await enter_event_loop()
-        queues = [self, *check_type("also", also, (list, tuple), "a list of queues")]
-        for queue in queues:
-            check_type("each item of also", queue, Queue, "a Queue")
-        # A shared search would be blocked while the slots of this worker are full.
-        consumers = [
-            queue._consumer(lease, max_attempts, backoff, queue._new_search(group_concurrency))  # noqa: SLF001 - the same class
-            for queue in queues
-        ]
         worker = Worker(
             self._kv,
-            consumers,
+            Intake([self._source, *_sources_of(also, "also")], group_concurrency),
+            Terms(lease, max_attempts, backoff),
             runner_factory(
                 handler, processes=processes, initializer=initializer, max_jobs=max_jobs_per_child
             ),
@@ -427,25 +441,14 @@ class Queue[T]:
         with stop_or_signals(stop) as flag:
             await worker.run(flag, until_empty=until_empty)
 
-    def _new_search(self, group_concurrency: int) -> Search:
-        return Search(self._kv, self._keys, check_concurrency(group_concurrency))
+    async def purge(self) -> int:
+        """Delete the waiting and the delayed jobs, and return their number.
 
-    def _consumer(
-        self,
-        lease: Duration,
-        max_attempts: int | Callable[[T], int],
-        backoff: Duration | Callable[[T], Duration],
-        search: Search,
-    ) -> Consumer[T]:
-        return Consumer(
-            self._name,
-            self._given_kv,
-            search,
-            self._codec,
-            lease=lease,
-            max_attempts=max_attempts,
-            backoff=backoff,
-        )
+        Scheduled and dead jobs stay, and so do those that a worker has taken and not ended. Jobs
+        that are added or retried during the call may stay too. Each 256 jobs cost two round trips,
+        and jobs of groups about twice as many. After an error, some jobs may have been deleted.
+        """
+        return await purge(self._kv, self._keys)
 
     async def delete(
         self, id: str, *, revision: int | None = None, timeout: float | None = None
@@ -640,3 +643,9 @@ class Queue[T]:
 
     def __repr__(self) -> str:
         return f"<Queue {self._keys.prefix}>"
+
+
+def _sources_of[T](queues: Sequence[Queue[T]], name: str = "queues") -> list[Source[T]]:
+    for queue in check_type(name, queues, (list, tuple), "a list of queues"):
+        check_type(f"each item of {name}", queue, Queue, "a Queue")
+    return [queue._source for queue in queues]  # noqa: SLF001 - of this module

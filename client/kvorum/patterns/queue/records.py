@@ -27,7 +27,7 @@ from kvorum.patterns.shared.arguments import Id, check_id, check_type
 from kvorum.toolkit import Deadline
 from kvorum.transaction import Transaction
 
-_MAX_COPY_BYTES: Final = 3 * limits.KIB
+MAX_COPY_BYTES: Final = 3 * limits.KIB
 """The store remembers results up to `limits.MAX_REMEMBERED_RESULT_BYTES` for a call whose reply was
 lost. With its framing, a copy has to be smaller."""
 _MAX_GROUP_BYTES: Final = 128
@@ -275,7 +275,7 @@ def write_job(
     record = queue_keys.jobs + job.place.job
     atomic.put(record, job.value, metadata=metadata, index_entries=unique, type="bytes")
     place = f"{queue_keys.places}{job.place}"
-    if not is_behind and len(job.value) + len(metadata) <= _MAX_COPY_BYTES:
+    if not is_behind and len(job.value) + len(metadata) <= MAX_COPY_BYTES:
         atomic.put(place, job.value, metadata=metadata, type="bytes")
     else:
         atomic.put(place, None, type="json")

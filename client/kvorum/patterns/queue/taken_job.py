@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Final, Self
+from typing import Final, Protocol, Self
 
 from kvorum import keys
 from kvorum.atomic import Atomic, SyncAtomic
@@ -34,6 +34,7 @@ from kvorum.patterns.queue.job_lease import JobLease
 from kvorum.patterns.queue.layout import DAMAGE, JobPlace, QueueKeys, damaged
 from kvorum.patterns.queue.records import JobRecord, hold_ttl, leave_line, mark_changed, write_job
 from kvorum.patterns.queue.scheduled_jobs import ScheduledJobs
+from kvorum.patterns.queue.successors import Successor, Successors
 from kvorum.patterns.shared.releasing import NO_ANSWER, give_back
 from kvorum.patterns.shared.stopping import StopFlag
 from kvorum.toolkit import Deadline, check_open, clean_up
@@ -57,6 +58,20 @@ _RELEASE_SECONDS: Final = 2.0
 """How long a worker that ends waits for the store. Without an answer, the hold expires."""
 
 
+class Taker(Protocol):
+    """The search that has found a job."""
+
+    @property
+    def own_places(self) -> set[str]: ...
+
+    @property
+    def successors(self) -> Successors: ...
+
+    def become_idle_in(self, atomic: Atomic | SyncAtomic) -> None: ...
+
+    def add_admitted(self, place: JobPlace) -> None: ...
+
+
 class TakenJob:
     """A job, until its worker has written the outcome, or another worker has taken it."""
 
@@ -77,8 +92,8 @@ class TakenJob:
         """When the job was taken, by the store's clock."""
         self.stop: StopFlag | None = None
         """Once this flag is set, the worker stops waiting for an unreachable store."""
-        self.own_places: set[str] = set()
-        """The places from which the search of this worker takes no jobs."""
+        self.worker: Taker | None = None
+        self.queue: Final = queue_keys.name
         self.refusal: QuotaExceeded | None = None
         """Why the job must not run yet: the namespace that it writes to is still full."""
         self.kv: Final = kv
@@ -92,15 +107,19 @@ class TakenJob:
         """The delayed place in the last transaction, and when the TTL of its hold was computed."""
 
     @classmethod
-    async def take(
+    async def take(  # noqa: PLR0917 - it has one caller
         cls,
         kv: KV,
         queue_keys: QueueKeys,
         place: JobPlace,
         seconds: float,
         group_concurrency: int = 1,
+        also: Callable[[Atomic], None] = lambda _: None,
     ) -> Self | None:
-        """Take the job at this place; None if it is not there any more, held or paused."""
+        """Take the job at this place; None if it is not there any more, held or paused.
+
+        `also` adds further writes to the transaction.
+        """
         queue_keys = queue_keys.of(place)
         origin = f"{queue_keys.places}{place}"
         lease = JobLease(kv, queue_keys, place.running, seconds)
@@ -114,6 +133,8 @@ class TakenJob:
                 taking.check(queue_keys.paused + place.group, exists=is_paused)
                 if group_concurrency > 1:
                     mark_changed(taking, queue_keys, place.group)
+            if not is_paused:
+                also(taking)
             return await taking.otherwise().commit()
 
         result = None
@@ -190,21 +211,35 @@ class TakenJob:
     @contextmanager
     def in_use(self) -> Iterator[None]:
         """In the block, this worker does not take the job again, even if the lease expires."""
-        self.own_places.add(place := str(self._place.running))
+        own_places = set[str]() if self.worker is None else self.worker.own_places
+        own_places.add(place := str(self._place.running))
         try:
             yield
         finally:
-            self.own_places.discard(place)
+            own_places.discard(place)
 
     def finish_in[A: (Atomic, SyncAtomic)](self, atomic: A) -> None:
         """Add the writes that finish the job to a transaction.
 
         The transaction fails if another worker has taken the job. Call `tidy_up` after the commit.
         """
-        self._write_done(self.lease.leave(atomic))
+        self._write_done(self._leave_in(atomic))
 
     async def finish(self) -> bool:
         """Finish the job. Return False if another worker has taken it."""
+        worker, admitted = self.worker, list[JobPlace]()
+
+        def hand_over(successor: Successor, atomic: Atomic) -> None:
+            atomic.delete(self.record_key).delete(self._keys.line_entry(self._place))
+            admitted.append(successor.admit_in(self.kv, atomic, self._keys))
+
+        if worker is not None and (successor := worker.successors.pop(self._place)):
+            result = await self._leave(partial(hand_over, successor))
+            if result.succeeded:
+                worker.add_admitted(admitted[-1])
+            if not result.failed_check:
+                return result.succeeded
+            worker.successors.forget(self._place.group)
         return await self._end(self._write_done)
 
     async def tidy_up(self) -> None:
@@ -340,6 +375,11 @@ class TakenJob:
             await self.tidy_up()
         return result.succeeded
 
+    def _leave_in[A: (Atomic, SyncAtomic)](self, atomic: A) -> A:
+        if self.worker is not None:
+            self.worker.become_idle_in(atomic)
+        return self.lease.leave(atomic)
+
     async def _leave(self, write: Callable[[Atomic], None]) -> AtomicResult:
         """Commit the writes and leave the running place, retrying until the store accepts them.
 
@@ -349,7 +389,7 @@ class TakenJob:
         """
         doubt: KvorumError | None = None
         while True:
-            write(leaving := self.lease.leave(self.kv.atomic()))
+            write(leaving := self._leave_in(self.kv.atomic()))
             try:
                 result = await self._commit(leaving)
             except NO_ANSWER as error:

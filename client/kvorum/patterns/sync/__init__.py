@@ -62,7 +62,7 @@ if TYPE_CHECKING:
     from kvorum.patterns.sync.lock import Lock, Semaphore
     from kvorum.patterns.sync.near_cache import NearCache
     from kvorum.patterns.sync.pagination import Paginator
-    from kvorum.patterns.sync.queue import Job, Queue, queue_names
+    from kvorum.patterns.sync.queue import Consumer, HeldJob, Job, Queue, queue_names
     from kvorum.patterns.sync.rate_limiter import RateLimiter
     from kvorum.patterns.sync.sessions import SessionStore
     from kvorum.patterns.sync.stream import Stream, StreamReader, StreamWriter, stream_names
@@ -75,6 +75,7 @@ __all__ = [
     "CacheStatistics",
     "Caller",
     "Collection",
+    "Consumer",
     "Context",
     "Count",
     "Counter",
@@ -88,6 +89,7 @@ __all__ = [
     "Flag",
     "GroupStatistics",
     "Held",
+    "HeldJob",
     "Index",
     "ItemResult",
     "Job",
@@ -155,7 +157,7 @@ if not TYPE_CHECKING:
             ".lock": ["Lock", "Semaphore"],
             ".near_cache": ["NearCache"],
             ".pagination": ["Paginator"],
-            ".queue": ["Job", "Queue", "queue_names"],
+            ".queue": ["Consumer", "HeldJob", "Job", "Queue", "queue_names"],
             ".rate_limiter": ["RateLimiter"],
             ".sessions": ["SessionStore"],
             ".stream": ["Stream", "StreamReader", "StreamWriter", "stream_names"],

@@ -37,9 +37,11 @@ from kvorum.transaction import SyncTransaction
 
 __all__ = [
     "BlockingJob",
+    "Consumer",
     "DeadJob",
     "FinalError",
     "GroupStatistics",
+    "HeldJob",
     "Job",
     "JobInfo",
     "JobPage",
@@ -52,6 +54,137 @@ __all__ = [
     "RetryLater",
     "queue_names",
 ]
+
+
+class HeldJob[T]:
+    """A job of `Consumer.take`. Its lease is renewed until `finish`, `fail` or `release`.
+
+    These calls wait through an outage. Only the first of them has an effect.
+    """
+
+    def __init__(self, inner: asynchronous.HeldJob[T], kv: SyncKV) -> None:
+        self._kv = kv
+        self._inner = inner
+
+    @property
+    def queue(self) -> str:
+        """The name of the queue."""
+        return self._inner.queue
+
+    @property
+    def id(self) -> str:
+        """The ID of the job, which `Queue.put` has returned."""
+        return self._inner.id
+
+    @property
+    def run_id(self) -> str:
+        """The ID that all attempts of a run share. It equals `id` unless the job is scheduled."""
+        return self._inner.run_id
+
+    @property
+    def group(self) -> str | None:
+        """The group that was given to `Queue.put`, as text."""
+        return self._inner.group
+
+    @property
+    def due_at(self) -> datetime:
+        """When the first attempt of this run was due, in UTC."""
+        return self._inner.due_at
+
+    @property
+    def value(self) -> T:
+        """The value given to `Queue.put`. Raises `DecodeError` if it has another type."""
+        return self._inner.value
+
+    @property
+    def attempt(self) -> int:
+        """The number of this attempt, from 1. Attempts of workers that have died count too."""
+        return self._inner.attempt
+
+    @property
+    def errors(self) -> tuple[str, ...]:
+        """The errors of earlier attempts, from the oldest to the newest."""
+        return self._inner.errors
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether the lease has expired, so that another worker may have the job.
+
+        If none has taken it, the lease returns when the store answers again.
+        """
+        return self._inner.is_lost
+
+    def finish(self, atomic: SyncAtomic | None = None) -> bool:
+        """Finish the job. False if it was ended before, or if another worker has taken it.
+
+        With `atomic`, this commits the results of the job in the same transaction. It then raises
+        `Conflict` instead of returning False, like `Job.finish`. After an error, the job is still
+        held.
+        """
+        return self._kv.run(lambda _: self._inner.finish(toolkit.unwrap(atomic)), start_here=True)
+
+    def fail(self, error: str | BaseException) -> bool:
+        """Let the attempt fail, as if a handler had raised this error. Returns like `finish`.
+
+        The job runs again after its backoff, or is dead after its last attempt. `FinalError`,
+        `RetryLater` and `Postpone` decide otherwise.
+        """
+        return self._kv.run(lambda _: self._inner.fail(error), start_here=True)
+
+    def release(self) -> None:
+        """Return the job to its position in the queue at once. This attempt does not count."""
+        self._kv.run(lambda _: self._inner.release(), start_here=True)
+
+    def __repr__(self) -> str:
+        return self._inner.__repr__()
+
+
+class Consumer[T]:
+    """Takes jobs that the program ends later. `Queue.consumer` creates it.
+
+        with queue.consumer(limit=10) as consumer:
+            job = consumer.take()
+            job.finish()
+
+    It serves libraries that run the jobs themselves. Several calls of `take` may wait at once.
+    """
+
+    def __init__(self, inner: asynchronous.Consumer[T], kv: SyncKV) -> None:
+        self._kv = kv
+        self._inner = inner
+
+    def take(self, timeout: float | None = None) -> HeldJob[T] | None:
+        """Wait until fewer than `limit` jobs are held and a job is due, and take this job.
+
+        Returns None after `timeout` seconds, and after `close`. A call of the store that has begun
+        is completed, so the call can take longer. Errors that can pass, such as an unreachable
+        store, only prolong the wait. A call that is cancelled loses no job.
+
+        With `timeout=0`, None means that no job is due now, or that the limit is reached. If the
+        store cannot tell, the call raises its error.
+        """
+        found = self._kv.run(lambda _: self._inner.take(timeout), start_here=True)
+        return None if found is None else HeldJob(found, self._kv)
+
+    def set_limit(self, limit: int | None) -> None:
+        """Change how many jobs may be held at a time. The held jobs stay."""
+        self._kv.run(lambda _: self._inner.set_limit(limit), start_here=True)
+
+    def set_queues(self, queues: Sequence[Queue[T]]) -> None:
+        """Take jobs from these queues from now on. The list may be empty. Held jobs stay."""
+        self._kv.run(lambda _: self._inner.set_queues(toolkit.unwrap(queues)), start_here=True)
+
+    def close(self) -> None:
+        """Take no more jobs, and release the held ones. A child of a fork leaves them alone."""
+        self._kv.run(lambda _: self._inner.close(), start_here=True)
+
+    def __enter__(self) -> Self:
+        toolkit.enter_block(self._kv, self._inner)
+        return self
+
+    @toolkit.exit_method
+    def __exit__(self, *_: object) -> None:
+        toolkit.leave_block(self._kv, self._inner, *_)
 
 
 class Job[T]:
@@ -146,8 +279,9 @@ class Queue[T]:
     effects that a worker writes with `Job.finish` happen exactly once. Other effects can happen
     again if a worker dies, or cannot reach the store for as long as its lease.
 
-    Putting, taking and finishing a job cost one round trip each. Workers look for jobs once a
-    second, and wait for jobs without polling. Loops over `consume` of one `Queue` share this.
+    Putting, taking and finishing a job cost one round trip each. Busy workers look for jobs once a
+    second. Idle workers wait without polling, and only one of them tries to take a new job. Loops
+    over `consume` of one `Queue` count as one worker.
 
     `type` says how values are written. Jobs with a higher `priority` come first, and then the
     oldest ones. Several workers can change this order slightly. An int or a UUID as `name`, or as
@@ -353,6 +487,33 @@ class Queue[T]:
             Job,
         )
 
+    def consumer(
+        self,
+        *,
+        also: Sequence[Queue[T]] = (),
+        limit: int | None = 1,
+        lease: Duration = 60,
+        max_attempts: int | Callable[[T], int] = 10,
+        backoff: Duration | Callable[[T], Duration] = 10,
+        group_concurrency: int = 1,
+    ) -> Consumer[T]:
+        """Return an object that takes jobs, which the program ends later. Close it in the end.
+
+        It takes jobs from this queue and those in `also` in turn, and holds up to `limit` of them
+        at a time. None is no limit. The other parameters are those of `consume`.
+        """
+        return Consumer(
+            self._inner.consumer(
+                also=toolkit.unwrap(also),
+                limit=limit,
+                lease=lease,
+                max_attempts=max_attempts,
+                backoff=backoff,
+                group_concurrency=group_concurrency,
+            ),
+            self._kv,
+        )
+
     def run(
         self,
         handler: Handler[T],
@@ -418,6 +579,15 @@ class Queue[T]:
                 ),
                 start_here=True,
             )
+
+    def purge(self) -> int:
+        """Delete the waiting and the delayed jobs, and return their number.
+
+        Scheduled and dead jobs stay, and so do those that a worker has taken and not ended. Jobs
+        that are added or retried during the call may stay too. Each 256 jobs cost two round trips,
+        and jobs of groups about twice as many. After an error, some jobs may have been deleted.
+        """
+        return self._kv.run(lambda _: self._inner.purge(), start_here=True)
 
     def delete(self, id: str, *, revision: int | None = None, timeout: float | None = None) -> bool:
         """Delete a job, dead or not, and return whether it was there.

@@ -3,7 +3,7 @@
 import asyncio
 import itertools
 import logging
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
@@ -11,10 +11,9 @@ from kvorum.durations import Duration, to_milliseconds, to_seconds
 from kvorum.errors import InvalidArgument
 from kvorum.kv import KV
 from kvorum.patterns.queue.attempt import Attempt
-from kvorum.patterns.queue.consumer import Consumer
 from kvorum.patterns.queue.failures import AttemptFailed, Failure
+from kvorum.patterns.queue.intake import Intake, Terms
 from kvorum.patterns.queue.job import Outcome
-from kvorum.patterns.queue.slots import Slots
 from kvorum.patterns.queue.worker.handler import is_async
 from kvorum.patterns.queue.worker.reporter import Reporter
 from kvorum.patterns.queue.worker.runners import Runner
@@ -39,7 +38,8 @@ class Worker:
     def __init__(
         self,
         kv: KV,
-        consumers: Sequence[Consumer[Any]],
+        intake: Intake,
+        terms: Terms[Any],
         new_runner: Callable[[], Runner],
         *,
         concurrency: int,
@@ -50,11 +50,12 @@ class Worker:
         if check_type("concurrency", concurrency, int, "an int") < 1:
             raise InvalidArgument(f"concurrency is an int from 1, not {concurrency}")
         self._kv = kv
-        self._consumers = consumers
+        self._intake = intake
+        self._terms = terms
         self._time_limit = time_limit if callable(time_limit) else _limit_seconds(time_limit)
         self._grace_seconds = _seconds("grace", grace) if grace else 0.0
         self._on_outcome = None if on_outcome is None else check_function("on_outcome", on_outcome)
-        self._slots = Slots(concurrency)
+        intake.set_limit(concurrency)
         self._runners = [new_runner() for _ in range(concurrency)]
         self._idle = list(self._runners)
         """The runners without a job. There is one for each free slot."""
@@ -94,7 +95,7 @@ class Worker:
                 await _cancel(self._taking | self._running)
             finally:
                 closings = [runner.close() for runner in self._runners]
-                await gather_to_end([*closings, *(one.close() for one in self._consumers)])
+                await gather_to_end([*closings, self._intake.end()])
 
     def _must_stop(self, stop: StopFlag) -> bool:
         return self._is_stopping or stop.is_set()
@@ -128,9 +129,8 @@ class Worker:
     async def _begin(self, stop: StopFlag) -> None:
         """Prepare the runners first: a handler that cannot be imported must not cost attempts."""
         await gather_to_end(runner.prepare() for runner in self._runners)
-        for consumer in self._consumers:
-            for _ in self._runners:
-                self._start(self._taking, self._take_jobs(consumer, stop))
+        for _ in self._runners:
+            self._start(self._taking, self._take_jobs(stop))
         if self._until_empty:
             await self._wait_until_empty()
             self._is_stopping = True
@@ -138,21 +138,21 @@ class Worker:
     async def _wait_until_empty(self) -> None:
         """Return when no job runs and none can be taken. A running job may still put others."""
         while True:
-            uses = self._slots.uses
+            uses = self._intake.uses
             await asyncio.sleep(POLL_SECONDS)
-            if self._running or self._slots.used or uses != self._slots.uses:
+            if self._running or self._intake.used or uses != self._intake.uses:
                 continue
             await self._reporter.flush(None)  # `on_outcome` can put further jobs.
-            are_empty = [await consumer.is_empty() for consumer in self._consumers]
-            if all(are_empty) and uses == self._slots.uses:
+            if await self._intake.is_empty() and uses == self._intake.uses:
                 return
 
-    async def _take_jobs(self, consumer: Consumer[Any], stop: StopFlag) -> None:
+    async def _take_jobs(self, stop: StopFlag) -> None:
         while not self._must_stop(stop):
             if self._reporter.is_behind:
                 await asyncio.sleep(POLL_SECONDS)
                 continue
-            attempt = await consumer.take(self._slots)
+            if (attempt := await self._intake.take(self._terms)) is None:
+                return
             if attempt.state is None and self._must_stop(stop):
                 releasing = asyncio.create_task(attempt.release())
                 try:
@@ -160,9 +160,9 @@ class Worker:
                 finally:  # The stop is about to cancel this task.
                     await releasing
             else:
-                self._start(self._running, self._run_job(consumer.name, attempt))
+                self._start(self._running, self._run_job(attempt))
 
-    async def _run_job(self, queue: str, attempt: Attempt[Any]) -> None:
+    async def _run_job(self, attempt: Attempt[Any]) -> None:
         """Run the job in the slot that was occupied for it."""
         loop, runner = asyncio.get_running_loop(), self._idle.pop()
         began, has_slot = loop.time(), True
@@ -171,7 +171,7 @@ class Worker:
             nonlocal has_slot
             has_slot = False
             self._idle.append(runner)
-            self._slots.free()
+            self._intake.free()
 
         try:
             if attempt.state is None:
@@ -183,7 +183,7 @@ class Worker:
                         if runner.is_ready:
                             free_slot()
         finally:
-            await self._report(Outcome(queue, attempt, loop.time() - began))
+            await self._report(Outcome(attempt.queue, attempt, loop.time() - began))
         if has_slot and not self._is_stopping:
             self._start(self._taking, self._replace(runner, free_slot))
 
