@@ -190,7 +190,7 @@ class Consumer[T]:
         await enter_event_loop()
         self._intake.set_limit(check_limit(limit))
 
-    async def set_queues(self, queues: Sequence[Queue[T]]) -> None:
+    async def set_queues(self, queues: "Sequence[Queue[T]]") -> None:  # noqa: UP037 - inspect evaluates it
         """Take jobs from these queues from now on. The list may be empty. Held jobs stay."""
         sources = self._sources_of(queues)
         await enter_event_loop()
