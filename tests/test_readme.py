@@ -317,7 +317,8 @@ def test_the_commands_of_a_page_exist_with_their_options(page: str) -> None:
     commands: dict[str, set[str]] = {}
     for line in commands_of(page):
         [command] = re.findall(
-            r"^(?:(?:auth|certs|cluster|flag|member|namespace|role|snapshot|stream|token|user) )?"
+            r"^(?:(?:auth|certs|cluster|flag|member|namespace|queue|role|snapshot|stream|token"
+            r"|user) )?"
             r"[a-z-]+",
             line,
         )
