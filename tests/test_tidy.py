@@ -330,6 +330,7 @@ def test_the_package_of_the_protocol_has_its_proto_files() -> None:
 _NEEDS_A_LOOP = re.compile(r"\basyncio\.|\.watch\(|\b(clean_up|keep_open|current_caller)\(")
 
 _ALWAYS_IN_THE_LOOP = (
+    "stream/cursor.py:",  # The methods of a reader do not begin in the calling thread.
     # Their callers have entered the event loop.
     "batch.py:_read_source",
     "batch.py:_send_when_there_is_room",
