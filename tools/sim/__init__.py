@@ -26,6 +26,7 @@ Files:
     guards/         the functions of the node and the client without their guards
     known_seeds.py  a seed that finds each mutant
     long_transfers.py  runs without faults, in which each snapshot takes a quarter of an hour
+    full_disks.py      runs in which other files fill the disks of nodes
     without_checkpoints.py  runs in which each snapshot consists of rows
 
 A run has two phases. The first one tests safety, for a given number of events:
