@@ -64,6 +64,10 @@ _KINDS: Final = {
     # Without its record, a tag has its first generation again, which revives invalidated entries.
     "cache": _Kind({"cache:{}:": Parts("t:[^:]+")}),
     "channels": _Kind({"channels:{}:": None}, keys.escape, default_name="asgi"),
+    # Its queues and streams have the parts of "queue" and "stream".
+    "celery": _Kind(
+        dict.fromkeys(("queue:{}.", "queue.{}.", "stream:{}.", "{}:")), default_name="celery"
+    ),
     "chunked": _Kind(
         {
             "chunked:{}": Parts(),

@@ -170,7 +170,7 @@ async def test_a_role_can_use_its_pattern_and_no_other(tmp_path: Path) -> None:
         kvorum.open(node.address, tls=node.certificates.tls(), token=node.tokens["writer"]) as kv,
         kvorum.open(node.address, tls=node.certificates.tls(), token=node.tokens["reader"]) as r,
     ):
-        for kind in (kind for kind in KINDS if kind not in ("channels", "django_tasks")):
+        for kind in (kind for kind in KINDS if kind not in ("celery", "channels", "django_tasks")):
             use: Use = globals()[f"use_{kind}"]
             name = "invoice:7" if kind in ("lock", "semaphore", "election", "chunked") else kind[:4]
             await admin.put_role("writer", write=prefixes(f"{kind}:{name}"))
@@ -220,6 +220,7 @@ def test_each_pattern_with_a_name_has_a_kind() -> None:
         and {"kv", "name"} <= inspect.signature(found.__init__).parameters.keys()
     }
     assert named == {kind.replace("_", "") for kind in KINDS} - {
+        "celery",
         "channels",
         "chunked",
         "djangotasks",

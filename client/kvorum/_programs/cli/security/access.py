@@ -149,10 +149,10 @@ def set_role(
 
     A prefix applies to all keys, rate limits and indexes that begin with it. "" applies to all.
 
-    The KIND of a pattern is cache, channels, chunked, collection, counter, django_tasks, election,
-    expiring, flags, lock, queue, rate_limiter, semaphore, sessions, sharded_counter or stream. NAME
-    is the name in the program; channels, django_tasks, flags and sessions have a default.
-    'lock:invoice:*' means all names with this beginning.
+    The KIND of a pattern is cache, celery, channels, chunked, collection, counter, django_tasks,
+    election, expiring, flags, lock, queue, rate_limiter, semaphore, sessions, sharded_counter or
+    stream. NAME is the name in the program; celery, channels, django_tasks, flags and sessions have
+    a default. 'lock:invoice:*' means all names with this beginning.
     """
     readable, writable = _prefixes(read, read_patterns), _prefixes(write, patterns)
     for warning in prefix_warnings(readable + writable):
