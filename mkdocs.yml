@@ -43,6 +43,7 @@ plugins:
             separate_signature: true
             show_bases: false
             show_if_no_docstring: false
+            show_overloads: false
             show_root_heading: true
             show_root_full_path: false
             show_signature_annotations: true
