@@ -304,9 +304,9 @@ async def test_options_of_namespaces(operator: Operator) -> None:
     printed = await operator.apply(
         namespaces={"cache": cache, "shop": shop, "default": {"history": "1h"}}
     )
-    assert "shop: 5 replicas, history forever, quota 1 GiB" in printed
+    assert "shop: 1 of 5 replicas, history forever, quota 1 GiB" in printed
     printed = await operator.apply(namespaces={"shop": None, "default": {"history": "default"}})
-    assert "shop: 3 replicas, history forever, quota none" in printed
+    assert "shop: 1 of 3 replicas, history forever, quota none" in printed
     assert "history default" in printed
     for refusal, change in (
         ("partitions is 2, and cannot be changed", {"partitions": 3}),

@@ -169,6 +169,22 @@ def test_a_partitioned_namespace_round_trips(store: OpenStore, tmp_path: Path) -
     assert ok("get", "k7", "--namespace", group["name"]) == "7"
 
 
+def test_a_recovered_node_shows_the_replicas_that_exist() -> None:
+    group = GroupInfo(2, "shop", "n1", (ReplicaInfo("n1", "h1:7100", "active"),), 1, 0)
+    shop = NamespaceInfo("shop", 2, 3, 0, None, None, (group,))
+    overview = Overview((shop,), (NodeInfo("n1", "h1:7100", "h1", "", True, False),), False, ())
+    out = StringIO()
+    for part in namespace_view.summary(ClusterState(Survey({}), overview=overview), is_brief=True):
+        Console(file=out, width=80).print(part)
+    assert out.getvalue().splitlines() == [
+        "1 namespace in 1 group",
+        "fewer replicas than set, because the cluster has only 1 node: shop",
+    ]
+    Console(file=out, width=80).print(namespace_view.namespaces_table(overview))
+    assert " 1 of 3 " in out.getvalue()
+    assert namespace_view.settings_text(shop, overview).startswith("1 of 3 replicas,")
+
+
 def test_the_summary_of_a_hundred_groups_is_short() -> None:
     def group(number: int) -> GroupInfo:
         nodes = ("n1", "n2", "n3" if number < 50 else "n4")

@@ -94,7 +94,12 @@ def summary(look: ClusterState, *, is_brief: bool = False) -> Iterator[Renderabl
     groups = sum(len(one.groups) for one in overview.namespaces)
     counts = f"{_counted(len(overview.namespaces), 'namespace')} in {_counted(groups, 'group')}"
     is_catching_up = bool(transfers.collect(look.survey.answers.values()))
-    yield Text(counts if found or is_catching_up else f"{counts}, all healthy")
+    lacking = [one.name for one in overview.namespaces if placement.lacks_replicas(one)]
+    yield Text(counts if found or is_catching_up or lacking else f"{counts}, all healthy")
+    if lacking and not found and not placement.is_embedded(overview):
+        nodes = _counted(len(overview.nodes), "node") if overview.nodes else "few nodes"
+        text = f"fewer replicas than set, because the cluster has only {nodes}: {_some(lacking)}"
+        yield console.line(text, "yellow")
     for health, names in found.items():
         yield console.line(f"{health}: {_some(names)}", _STYLES[health])
     for moves in overview.waiting_moves:
@@ -112,7 +117,7 @@ def settings_text(namespace: NamespaceInfo, overview: Overview) -> str:
     """Such as `12 partitions, 3 replicas, history 10m, quota 2 GiB`."""
     parts = [_counted(namespace.partitions, "partition")] if namespace.partitions else []
     replicas = placement.replicas_of(namespace, overview)
-    parts.append(_counted(replicas, "replica") if replicas else "on all nodes")
+    parts.append(f"{replicas} replica{'s' * (replicas != '1')}" if replicas else "on all nodes")
     parts.append(f"history {_history(namespace)}")
     parts.append(f"quota {_quota(namespace)}")
     return ", ".join(parts)
@@ -125,7 +130,7 @@ def namespaces_table(overview: Overview) -> Table:
         table.add_row(
             console.line(one.name),
             str(one.partitions or "-"),
-            str(placement.replicas_of(one, overview) or "all"),
+            placement.replicas_of(one, overview) or "all",
             _history(one),
             "" if (size := placement.size_of(one)) is None else format_size(size),
             _quota(one),

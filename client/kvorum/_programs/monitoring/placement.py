@@ -86,9 +86,22 @@ def is_embedded(overview: Overview) -> bool:
     return [node.address for node in overview.nodes] == [""]
 
 
-def replicas_of(namespace: NamespaceInfo, overview: Overview) -> int:
-    """Return how many replicas a namespace should have, or 0 for all nodes of a cluster."""
-    return 1 if is_embedded(overview) else namespace.replicas
+def replicas_of(namespace: NamespaceInfo, overview: Overview) -> str:
+    """Return how many replicas a namespace has, such as "3" or "1 of 3". Empty: on all nodes."""
+    if is_embedded(overview):
+        return "1"
+    if lacks_replicas(namespace):
+        return f"{_fewest_replicas(namespace)} of {namespace.replicas}"
+    return str(namespace.replicas or "")
+
+
+def lacks_replicas(namespace: NamespaceInfo) -> bool:
+    """Whether a group has fewer replicas than its setting, as in a cluster with few nodes."""
+    return _fewest_replicas(namespace) < namespace.replicas
+
+
+def _fewest_replicas(namespace: NamespaceInfo) -> int:
+    return min(sum(one.state != "joining" for one in group.replicas) for group in namespace.groups)
 
 
 def health_of(group: GroupInfo, namespace: NamespaceInfo, overview: Overview) -> Health:
