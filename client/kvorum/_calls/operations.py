@@ -6,7 +6,7 @@ arguments before anything is sent.
 
 import math
 from collections.abc import Iterable, Sequence
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, cast
 
 from kvorum import limits
 from kvorum._base.protocol.operations import qualified_key
@@ -66,6 +66,37 @@ def put(
     operation = pb.Operation()
     written = operation.put
     written.key = encode_key(key)
+    fill_put(
+        written,
+        key,
+        value,
+        codec,
+        ttl=ttl,
+        metadata=metadata,
+        index_entries=index_entries,
+        keep_ttl=keep_ttl,
+        lease=lease,
+    )
+    return operation
+
+
+def fill_put(
+    written: pb.PutOperation | PutRequest,
+    key: Key,
+    value: Any,
+    codec: Codec[Any],
+    *,
+    ttl: Duration | None,
+    metadata: bytes | None,
+    index_entries: Iterable[IndexEntry] | None,
+    keep_ttl: bool,
+    lease: LeaseOrId | None,
+) -> None:
+    """Set the value and the options of each kind of put, after its key.
+
+    No option has a default, so a caller cannot forget one. An option that a PutRequest lacks raises
+    AttributeError: such a put must be a transaction.
+    """
     written.value = encode_value(value, codec, key)
     # Most puts do not have these fields, and setting a field takes time.
     if ttl is not None:
@@ -77,8 +108,7 @@ def put(
     if keep_ttl:
         written.keep_ttl = True
     if lease is not None:
-        written.lease = check_lease(lease)
-    return operation
+        cast("pb.PutOperation", written).lease = check_lease(lease)
 
 
 def set_put_options(
@@ -249,15 +279,6 @@ def encode_metadata(metadata: object, key: Key) -> bytes:
     return metadata
 
 
-class CheckedEntries(list[IndexEntry]):
-    """The entries for a put whose transaction checks the catalog, so that they may be empty.
-
-    Such a put needs no `drop_index_entries`, which the owner of a shared directory may not know.
-    """
-
-    __slots__ = ()
-
-
 def set_index_entries(
     written: pb.PutOperation | PutRequest, index_entries: Iterable[IndexEntry], key: Key
 ) -> None:
@@ -277,7 +298,7 @@ def set_index_entries(
         _check_limit(what, "MAX_INDEX_ENTRIES", limits.MAX_INDEX_ENTRIES, count)
     if len(distinct) < count:
         raise InvalidArgument(f"two index entries of {key!r} have the same index and value")
-    if not (count or isinstance(index_entries, CheckedEntries)) and collection_of(written.key):
+    if not count and collection_of(written.key):
         written.drop_index_entries = True
 
 

@@ -4,7 +4,6 @@ from kvorum._base.platform.clocks import monotonic
 from kvorum._base.platform.pipes import writing_output
 from kvorum._base.task_groups import gather_or_cancel, gather_to_end
 from kvorum._base.threads.together import stay_alone
-from kvorum._calls.operations import CheckedEntries
 from kvorum._calls.pages import ENTRY_BYTES, paging, too_large
 from kvorum._calls.preparation import prepare_at_opening
 from kvorum._calls.target import Cluster, Directory, Memory, parse_target, split_namespace
@@ -16,7 +15,6 @@ from kvorum.toolkit._without_loop import is_exclusive, read_without_loop, runs_i
 
 __all__ = [
     "ENTRY_BYTES",
-    "CheckedEntries",
     "Cluster",
     "Directory",
     "Memory",

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Final
 
 from kvorum import limits
 from kvorum._base.protocol.operations import READING, is_read_only
@@ -23,6 +24,8 @@ from kvorumpb.v1.kv_pb2 import (
     PutRequest,
     TxnRequest,
 )
+
+_NOT_OF_OPERATIONS: Final = frozenset({"namespace", "origin"})
 
 
 @dataclass(slots=True)
@@ -91,18 +94,12 @@ def add_command(call: Call, request: str | None, commands: CommandBatch) -> None
             validation.validate_namespace(asked.namespace)
             validation.validate_put(asked)
             put = _command_of(asked, commands).transaction.operations.add().put
-            put.key, put.value = asked.key, asked.value
-            # Most puts do not have these fields, and setting them costs as much as the rest.
-            if asked.ttl_ms:
-                put.ttl_ms = asked.ttl_ms
-            if asked.metadata:
-                put.metadata = asked.metadata
-            if asked.index_entries:
-                put.index_entries.extend(asked.index_entries)
-            if asked.keep_ttl:
-                put.keep_ttl = True
-            if asked.drop_index_entries:
-                put.drop_index_entries = True
+            # The fields are copied by their names, so that a new one cannot be dropped.
+            for field, value in asked.ListFields():
+                if (name := field.name) == "index_entries":
+                    put.index_entries.extend(value)
+                elif name not in _NOT_OF_OPERATIONS:
+                    setattr(put, name, value)
         case "delete":
             validation.validate_namespace(call.delete.namespace)
             validation.validate_key(call.delete.key)

@@ -5,6 +5,7 @@ from typing import Any
 
 from kvorum_node.machine import levels
 from kvorumpb.v1.command_pb2 import CommandBatch, GroupConfiguration
+from kvorumpb.v1.kv_pb2 import DeleteRequest, PutRequest
 
 # The fields and enum values that each level has added. Never add one to a released level.
 ADDED = {
@@ -103,3 +104,10 @@ def test_every_field_of_the_log_has_a_level() -> None:
     found = [*examples(CommandBatch.DESCRIPTOR), *examples(GroupConfiguration.DESCRIPTOR)]
     assert {name for names, _ in found for name in names} == set(LEVELS)
     assert max(ADDED) <= levels.SUPPORTED
+
+
+def test_a_plain_write_has_only_options_that_every_peer_knows() -> None:
+    """The leader checks the feature level only for transactions."""
+    for request, operation in ((PutRequest, "PutOperation"), (DeleteRequest, "DeleteOperation")):
+        for name in {*request.DESCRIPTOR.fields_by_name} - {"namespace", "origin"}:
+            assert LEVELS[f"{operation}.{name}"] <= levels.OLDEST

@@ -20,7 +20,6 @@ from kvorum.patterns.collection.values import (
     type_name,
 )
 from kvorum.patterns.shared.arguments import Id, check_id, check_text, check_type
-from kvorum.toolkit._inner import CheckedEntries
 
 type IndexedBy = str | tuple[str, ...] | Callable[[Any], IndexValue | Iterable[IndexValue] | None]
 """A field, several fields, or a function of the value of a record."""
@@ -150,7 +149,7 @@ class Schema:
     ) -> list[IndexEntry]:
         """The given index entries, and those of `kept` that do not belong to the collection."""
         others = [entry for entry in kept if not entry.index.startswith(self.prefix)]
-        return CheckedEntries(others + [indexed.entry for indexed in places])
+        return others + [indexed.entry for indexed in places]
 
     def own(self, entries: Iterable[IndexEntry]) -> tuple[IndexEntry, ...]:
         """The entries in the indexes of this collection, with the names of the program."""

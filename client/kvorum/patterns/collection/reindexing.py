@@ -50,7 +50,6 @@ from kvorum.patterns.collection.redefinition import TWIN, Redefinition, TwinsNee
 from kvorum.patterns.collection.rules import Value
 from kvorum.patterns.collection.versions import Version
 from kvorum.toolkit import Deadline, check_timeout, enter_event_loop
-from kvorum.toolkit._inner import CheckedEntries
 
 PAGE_RECORDS: Final = 256
 """How many records are checked, and written if necessary, before progress is stored."""
@@ -377,7 +376,7 @@ def _differs(stored: Entry[bytes], data: bytes, entries: list[IndexEntry]) -> bo
 
 def _put_with(atomic: Atomic, stored: Entry[bytes], data: bytes, entries: list[IndexEntry]) -> None:
     """Write a record with other index entries, unless it was written in the meantime."""
-    key, metadata, entries = stored.key, stored.metadata or None, CheckedEntries(entries)
+    key, metadata = stored.key, stored.metadata or None
     atomic.check(key, revision=stored.revision)
     atomic.put(key, data, keep_ttl=True, metadata=metadata, index_entries=entries, type="bytes")
 

@@ -17,7 +17,6 @@ from kvorum.patterns.collection.rules import Value
 from kvorum.patterns.collection.stored_index import StoredIndex
 from kvorum.patterns.collection.versions import Version
 from kvorum.toolkit import Deadline, check_store
-from kvorum.toolkit._inner import CheckedEntries
 
 _MAX_REMEMBERED: Final = 10_000
 """Each first part of a key can be the name of a collection, and an import can have millions."""
@@ -169,7 +168,7 @@ class Catalogs:
             if revision is not None or exists is not None:
                 atomic.check(key, revision=revision, exists=exists)
             atomic.check(catalog.key, revision=(demand if demand.catalog else version).revision)
-            entries = CheckedEntries(demand.index_entries)
+            entries = demand.index_entries
             atomic.put(key, value, index_entries=entries, type="bytes", **options)
             try:
                 return (await atomic.commit(timeout=deadline.left())).revision
