@@ -19,6 +19,7 @@ import kvorum
 from kvorum import KV
 from kvorum._programs.local_cluster.processes import free_ports
 from tests.support.node.served import config_at, serving
+from tests.support.releases import PREVIOUS
 from tests.support.typescript import connected
 from tests.support.workers import CURRENT, Worker, worker
 
@@ -312,7 +313,7 @@ async def test_each_answer_is_that_of_a_list_or_an_error(example: Path, tmp_path
         kvorum.open(target, timeout=60) as kv,
         connected(example, addresses=[str(config.listen)]) as ts,
     ):
-        with worker(CURRENT, tmp_path, target) as new, worker("0.13.0", tmp_path, target) as old:
+        with worker(CURRENT, tmp_path, target) as new, worker(PREVIOUS, tmp_path, target) as old:
             await asyncio.gather(new.run_async(PYTHON), old.run_async(PYTHON))
             clients: dict[str, Client] = {
                 **dict(zip(("model", "dict"), python(new), strict=True)),

@@ -87,8 +87,7 @@ def _require_list(allowed: Permissions, request: ListRequest) -> None:
             _require_read_range(allowed, request.range.start, request.range.end or None)
         case "index":
             # The state machine leaves out records that the user may not read.
-            for selected in (request.index, *request.witnesses[:]):
-                _require_read(allowed, selected.index.encode())
+            _require_read(allowed, request.index.index.encode())
             if companion := request.index.companion_key:
                 _require_read(allowed, companion)
         case _:

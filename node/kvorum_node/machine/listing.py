@@ -19,7 +19,7 @@ of the first page, so that no record expires between two pages.
 import heapq
 from collections.abc import Callable, Container, Iterator
 from functools import partial
-from itertools import chain, groupby, islice
+from itertools import groupby, islice
 from typing import Final, assert_never
 
 from kvorum import limits
@@ -96,12 +96,6 @@ class Listing:
             self._moved = MovedRecords(
                 view, selection, self._read_point, since=since, last=last, may_read=may_read
             )
-        self._witnesses = [
-            _Index(
-                view, select(group, ListRequest(index=one)), self._read_point, may_read, False, None
-            )
-            for one in request.witnesses[:]
-        ]
         self._page_is_complete = request.HasField("touched_after")  # It returns no records.
         self._page_bytes = _PAGE_FRAME_BYTES
         self._page_records, self._last = 0, (b"", b"")
@@ -150,8 +144,6 @@ class Listing:
         """
         view = self._current_view()
         history.require_readable(self._read_point.revision, view.oldest_revision, view.revision)
-        if self._witnesses and not self._look_for_gap(view, must_pause):
-            return False
         if self._moved is not None:
             if not self._moved.step(view, must_pause):
                 return False
@@ -170,20 +162,6 @@ class Listing:
         elif (count := self._count(self._counting, view, must_pause)) is not None:
             response.count = count
         return response.HasField("count")
-
-    def _look_for_gap(self, view: View, must_pause: Callable[[], bool]) -> bool:
-        """Read the witnesses. Returns False if the step ends before the result is known."""
-        index = self._selection.index
-        for row in chain.from_iterable(one.rows(view) for one in self._witnesses):
-            if row is not None and all(entry.index != index for entry in row[2].index_entries[:]):
-                if row[0] in self._overdue:
-                    raise NeedsLogTime
-                self._response.has_gap = True
-                break
-            if must_pause():
-                return False
-        self._witnesses = []
-        return True
 
     def _count(
         self, counting: Steps[int] | _Index, view: View, must_pause: Callable[[], bool]

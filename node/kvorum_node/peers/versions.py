@@ -8,15 +8,11 @@ OLDEST_PEER: Final = "0.14.0"
 
 
 def why_too_old(name: str, version: str) -> str | None:
-    """Why this node cannot work with a node of that version. None if it can.
-
-    `version` is empty for a hello of a node before 0.13.0.
-    """
+    """Why this node cannot work with a node of that version. None if it can."""
     if _numbers(version) >= _numbers(OLDEST_PEER):
         return None
-    found = f"version {version}" if version else "an earlier version"
     return (
-        f"{name} has {found}, and a rolling upgrade needs {OLDEST_PEER}. Upgrade all"
+        f"{name} is older than {OLDEST_PEER}, which a rolling upgrade needs. Upgrade all"
         f" nodes to {OLDEST_PEER} first, or stop all nodes and start the new version:"
         " docs/operations/upgrades.md#older-clusters"
     )

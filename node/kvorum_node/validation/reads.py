@@ -16,8 +16,6 @@ from kvorumpb.v1.kv_pb2 import Consistency, GetRequest, IndexSelection, KeySize,
 
 _CONSISTENCIES: Final = frozenset(Consistency.values())
 
-_MAX_WITNESSES: Final = 2
-
 
 def validate_get(request: GetRequest) -> None:
     """Raises InvalidArgument or LimitExceeded if the request is not valid."""
@@ -42,12 +40,8 @@ def validate_list(request: ListRequest) -> None:
                     "a list by index begins at the newest state only: leave out revision and"
                     " snapshot"
                 )
-            if request.revision and (
-                request.count or request.index.companion_key or request.witnesses
-            ):
-                raise InvalidArgument(
-                    "a list by index at a revision has no count, companion_key or witnesses"
-                )
+            if request.revision and (request.count or request.index.companion_key):
+                raise InvalidArgument("a list by index at a revision has no count or companion_key")
         case None:
             pass
         case unexpected:
@@ -60,7 +54,6 @@ def validate_list(request: ListRequest) -> None:
         not request.HasField("prefix") or request.count or request.HasField("touched_after")
     ):
         raise InvalidArgument("count_collection needs a prefix, and no count or touched_after")
-    _validate_witnesses(request)
     if request.sizes:
         _validate_sizes(request)
     if request.HasField("after"):
@@ -118,13 +111,6 @@ def _validate_sizes(request: ListRequest) -> None:
     optional = {"namespace", "page_token", "consistency", "max_staleness_ms"}
     if {field.name for field, _ in request.ListFields()} - optional != {"sizes", "prefix"}:
         raise InvalidArgument(f"sizes needs a prefix, and allows {', '.join(sorted(optional))}")
-
-
-def _validate_witnesses(request: ListRequest) -> None:
-    for witness in request.witnesses[:]:
-        if not request.HasField("index") or len(request.witnesses) > _MAX_WITNESSES:
-            raise InvalidArgument(f"only a list by index has witnesses, at most {_MAX_WITNESSES}")
-        _validate_index_selection(witness)
 
 
 def _validate_index_selection(selected: IndexSelection) -> None:

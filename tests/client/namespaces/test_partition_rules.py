@@ -161,15 +161,6 @@ def test_a_foreign_key_is_never_skipped(size: int, foreign_partition: int) -> No
         store.pages(ListRequest(page_size=size))
 
 
-@pytest.mark.parametrize("with_gap", [0, 1, None])
-def test_a_merged_page_has_the_gap_of_any_partition(with_gap: int | None) -> None:
-    merged = MergedList(ListRequest(index={"index": "i"}, witnesses=[{"index": "w"}]), 2)
-    for number, part in merged.requests().items():
-        assert [one.index for one in part.witnesses] == ["w"]
-        merged.add(number, ListResponse(has_gap=number == with_gap))
-    assert merged.response().has_gap == (with_gap is not None)
-
-
 def test_all_records_from_the_partition_of_a_companion_are_read_under_one_version_of_it() -> None:
     values = {b"{a}%03d" % number: b"" for number in range(200)}
     partitions, versions = Partitions(values, 8), iter([1, 2, 2, 2])

@@ -198,19 +198,15 @@ async def outcomes_of(allowed: Permissions) -> list[str]:
         return [await stores.compare(Call(id=1, **call)) for call in asked]
 
 
-async def test_witnesses_and_companions_need_permission_and_hide_forbidden_keys() -> None:
+async def test_a_companion_needs_a_permission() -> None:
     async with DrivenNode(voters=1) as whole, DrivenNode(voters=1) as visible:
         stores = TwoStores(whole, visible, Permissions(read=[b"a"], write=[]))
 
-        async def search(*names: str, companion: bytes = b"") -> Reply:
-            index = {"index": "a", "companion_key": companion}
-            call = Call(id=1, list={"index": index, "witnesses": [{"index": one} for one in names]})
+        async def search(name: str, companion: bytes) -> Reply:
+            call = Call(id=1, list={"index": {"index": name, "companion_key": companion}})
             [reply] = await execute(stores.whole, [call], caller=stores.caller)
             return reply
 
-        for key, has_gap in ((b"b1", False), (b"a1", True)):
-            await stores.prepare({"key": key, "index_entries": [{"index": "aw", "value": b"1"}]})
-            reply = await search("aw", companion=b"a2")
-            assert (reply.list.companion.key, reply.list.has_gap) == (b"a2", has_gap)
-        for reply in (await search("b"), await search("aw", "b"), await search(companion=b"b1")):
+        assert (await search("a", b"a2")).list.companion.key == b"a2"
+        for reply in (await search("b", b"a2"), await search("a", b"b1")):
             assert isinstance(from_status(reply.error), PermissionDenied)

@@ -412,22 +412,6 @@ def test_the_companion_has_the_revision_and_the_time_of_the_page(machine: Machin
     assert machine.list(request).companion == Record(key=b"c")
 
 
-@pytest.mark.parametrize("value", [b"1", b"2"])
-def test_the_witnesses_are_read_at_the_revision_of_the_page(machine: Machine, value: bytes) -> None:
-    for key in (b"a", b"b", b"c"):
-        run_one(machine, put(key, entries=[indexed("i", key), indexed("w", value)]))
-    run_one(machine, put(b"gap", entries=[indexed("w", b"2")], ttl_ms=5))
-    witnesses = [IndexSelection(index="w", value=one) for one in (b"1", value)]
-    request = ListRequest(index=IndexSelection(index="i"), witnesses=witnesses)
-    if value == b"2":
-        with pytest.raises(NeedsLogTime):
-            machine.begin_list(request, ListResponse(), now_ms=5).step(lambda: False)
-    listing = machine.begin_list(request, page := ListResponse())
-    while not listing.step(after(1)):
-        run_one(machine, delete(b"gap"), put(b"later", entries=[indexed("w", b"1")]))
-    assert (_keys(page), page.has_gap) == ([b"a", b"b", b"c"], value == b"2")
-
-
 def test_the_companion_takes_room_in_the_page(machine: Machine) -> None:
     request = ListRequest(index=IndexSelection(index="i", companion_key=b"c"))
     for key in (b"a", b"b", b"c", b"d"):

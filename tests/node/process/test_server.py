@@ -247,14 +247,16 @@ async def test_a_peer_of_another_cluster_is_refused(
     assert after.term == status.term  # its messages were ignored
 
 
-@pytest.mark.parametrize(("version", "named"), [("", "an earlier version"), ("0.9.0", "0.9.0")])
+@pytest.mark.parametrize("version", ["", "0.9.0", "0.13.0"])
 async def test_a_peer_before_the_previous_release_is_refused(
-    client: WireClient, version: str, named: str
+    client: WireClient, version: str
 ) -> None:
     status = await client.cluster(cluster_pb2.GetStatusRequest())
     hello = {"cluster_id": status.cluster_id, "sender": 1, "recipient": 1, "directory_id": "d"}
     error = await introduce(client, hello | {"version": version})
-    assert f"{named}, and a rolling upgrade needs {OLDEST_PEER}" in (error.details() or "")
+    assert f"n1 is older than {OLDEST_PEER}, which a rolling upgrade needs" in (
+        error.details() or ""
+    )
 
 
 async def test_a_removed_peer_gets_an_error(tmp_path: Path) -> None:

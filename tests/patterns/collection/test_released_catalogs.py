@@ -136,7 +136,7 @@ async def test_each_released_catalog_works_before_and_after_reindex(
 
 
 async def test_the_previous_release_maintains_new_catalogs(tmp_path: Path) -> None:
-    async with beside("0.13.0", tmp_path) as (kv, old):
+    async with beside(PREVIOUS, tmp_path) as (kv, old):
         program: dict[str, Any] = {"kv": kv, "Collection": Collection}
         exec(PROGRAM + OVERLOOKED, program)
         await old(f"exec({OVERLOOKED!r})")
@@ -160,37 +160,23 @@ def chores(name, type=None):
 """
 
 
-async def test_workers_of_the_previous_release_share_an_index_of_several_fields(
+@pytest.mark.parametrize("version", ["0.13.0", PREVIOUS])
+async def test_a_released_index_of_several_fields_stays_complete(
     tmp_path: Path,
+    version: str,
 ) -> None:
-    async with beside("0.13.0", tmp_path) as (kv, old):
+    async with beside(version, tmp_path) as (kv, old):
         program: dict[str, Any] = {"kv": kv, "Collection": Collection}
         exec(PROGRAM + PAIRS, program)
         await old(f"exec({PAIRS!r})")
 
-        # What 0.13.0 has created needs no step.
+        # What the release has created needs no step.
         await old("chores('dicts').put_many({1: dict(user=7, due=1), 2: dict(user=7)})")
         await old("chores('models', Chore).put_many({n: Chore(user=7, due=n) for n in (1, 2)})")
         for name in ("dicts", "models"):
             await (app := program["chores"](name)).put(3, {"user": 7})
             assert await app.count("i", prefix=(7,)) == 3
             assert await old(f"chores({name!r}).count('i', prefix=(7,))") == "3"
-
-        # Its workers add a witness to an older index, and must still miss no record.
-        index = {"fields": ["user", "due"], "json": [{"key": "user"}, {"key": "due"}]}
-        index |= {"types": ["integer"] * 2, "complete": True}
-        await kv.put("collection:a", {"indexes": {"i": index}})
-        await old("(a := chores('a')).put(1, dict(user=7, due=1))")
-        assert await old("a.count('i', prefix=(7,))") == "1"
-        assert "i@witness" in (await kv.get_value("collection:a"))["indexes"]
-        await (app := program["chores"]("a")).put(2, {"user": 7})
-        assert await old("a.count('i', prefix=(7,))") == "2"
-        await old("a.put(3, dict(user=7)), a.put(1, dict(user=None))")
-        with pytest.raises(IndexIncomplete, match="reindex"):
-            await app.count("i", prefix=(7,))
-        await old("a.reindex()")
-        assert await app.count("i", prefix=(7,)) == 2
-        assert [one async for one in app.verify()] == []
 
 
 async def test_records_without_entries_reach_an_owner_of_the_previous_release(
@@ -220,7 +206,7 @@ async def test_the_previous_release_cannot_omit_a_required_key(tmp_path: Path) -
         def from_scope(cls, data: Any) -> Any:
             return {"scopes": [data["scope"]]} if "scope" in data else data
 
-    async with beside("0.13.0", tmp_path) as (kv, old):
+    async with beside(PREVIOUS, tmp_path) as (kv, old):
         app = Collection(kv, "token", type=Token, indexes={"i": Index("scopes", type=str)})
         await app.reindex()
         await old("Collection(kv, 'token').put(1, dict(scope='read'))", "IndexRequired")

@@ -120,7 +120,6 @@ class MergedList:
         merged.now_ms = max(merged.now_ms, response.now_ms)
         if response.HasField("count"):
             merged.count += response.count
-        merged.has_gap |= response.has_gap
         if response.HasField("companion"):
             if merged.HasField("companion"):
                 self._has_other_companion = merged.companion != response.companion

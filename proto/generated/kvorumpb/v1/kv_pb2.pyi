@@ -393,7 +393,6 @@ class ListRequest(_message.Message):
     AFTER_FIELD_NUMBER: _builtins.int
     SIZES_FIELD_NUMBER: _builtins.int
     COUNT_COLLECTION_FIELD_NUMBER: _builtins.int
-    WITNESSES_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     prefix: _builtins.bytes
     """Keys that begin with these bytes."""
@@ -418,7 +417,7 @@ class ListRequest(_message.Message):
     """
     revision: _builtins.int
     """List the records as they were at this revision, as in GetRequest. With an index, it needs a
-    page_token, and no count, companion_key or witnesses. The node then reads all changes since the
+    page_token, and no count or companion_key. The node then reads all changes since the
     revision. Versions up to 0.13.0 refuse it with an index.
     """
     snapshot: _builtins.bool
@@ -457,12 +456,6 @@ class ListRequest(_message.Message):
         Not with a page_token.
         """
 
-    @_builtins.property
-    def witnesses(self) -> _containers.RepeatedCompositeFieldContainer[Global___IndexSelection]:
-        """Only for a list by index: up to two selections of other indexes, which are read completely for
-        `has_gap`. Only their `index` and `values` apply. Only clients of 0.13.0 send this field.
-        """
-
     def __init__(
         self,
         *,
@@ -483,11 +476,10 @@ class ListRequest(_message.Message):
         after: Global___ListPosition | None = ...,
         sizes: Global___KeySize.Kind.ValueType = ...,
         count_collection: _builtins.bool = ...,
-        witnesses: _abc.Iterable[Global___IndexSelection] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_touched_after", b"_touched_after", "after", b"after", "index", b"index", "prefix", b"prefix", "range", b"range", "selection", b"selection", "touched_after", b"touched_after"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_touched_after", b"_touched_after", "after", b"after", "consistency", b"consistency", "count", b"count", "count_collection", b"count_collection", "index", b"index", "keys_only", b"keys_only", "max_staleness_ms", b"max_staleness_ms", "namespace", b"namespace", "page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix", "range", b"range", "reverse", b"reverse", "revision", b"revision", "selection", b"selection", "sizes", b"sizes", "snapshot", b"snapshot", "touched_after", b"touched_after", "witnesses", b"witnesses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_touched_after", b"_touched_after", "after", b"after", "consistency", b"consistency", "count", b"count", "count_collection", b"count_collection", "index", b"index", "keys_only", b"keys_only", "max_staleness_ms", b"max_staleness_ms", "namespace", b"namespace", "page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix", "range", b"range", "reverse", b"reverse", "revision", b"revision", "selection", b"selection", "sizes", b"sizes", "snapshot", b"snapshot", "touched_after", b"touched_after"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__touched_after: _TypeAlias = _typing.Literal["touched_after"]  # noqa: Y015
     _WhichOneofArgType__touched_after: _TypeAlias = _typing.Literal["_touched_after", b"_touched_after"]  # noqa: Y015
@@ -587,7 +579,6 @@ class ListResponse(_message.Message):
     NEWEST_REVISION_FIELD_NUMBER: _builtins.int
     SIZES_FIELD_NUMBER: _builtins.int
     COMPANION_FIELD_NUMBER: _builtins.int
-    HAS_GAP_FIELD_NUMBER: _builtins.int
     MOVED_KEYS_FIELD_NUMBER: _builtins.int
     next_page_token: _builtins.str
     """Empty if this is the last page."""
@@ -605,10 +596,6 @@ class ListResponse(_message.Message):
     newest_revision: _builtins.int
     """The revision of the store when the page was read, also if the request has an earlier one. Not
     set if the page was merged from several partitions.
-    """
-    has_gap: _builtins.bool
-    """At the revision of the page, one of the `witnesses` has selected a record that the user may read,
-    and that has no entry in the listed index.
     """
     @_builtins.property
     def records(self) -> _containers.RepeatedCompositeFieldContainer[_command_pb2.Record]: ...
@@ -654,12 +641,11 @@ class ListResponse(_message.Message):
         newest_revision: _builtins.int | None = ...,
         sizes: _abc.Iterable[Global___KeySize] | None = ...,
         companion: _command_pb2.Record | None = ...,
-        has_gap: _builtins.bool = ...,
         moved_keys: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_count", b"_count", "_newest_revision", b"_newest_revision", "companion", b"companion", "count", b"count", "newest_revision", b"newest_revision", "touches", b"touches"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_count", b"_count", "_newest_revision", b"_newest_revision", "companion", b"companion", "count", b"count", "has_gap", b"has_gap", "index_values", b"index_values", "log_time_ms", b"log_time_ms", "moved_keys", b"moved_keys", "newest_revision", b"newest_revision", "next_page_token", b"next_page_token", "now_ms", b"now_ms", "records", b"records", "revision", b"revision", "sizes", b"sizes", "touches", b"touches"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_count", b"_count", "_newest_revision", b"_newest_revision", "companion", b"companion", "count", b"count", "index_values", b"index_values", "log_time_ms", b"log_time_ms", "moved_keys", b"moved_keys", "newest_revision", b"newest_revision", "next_page_token", b"next_page_token", "now_ms", b"now_ms", "records", b"records", "revision", b"revision", "sizes", b"sizes", "touches", b"touches"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__count: _TypeAlias = _typing.Literal["count"]  # noqa: Y015
     _WhichOneofArgType__count: _TypeAlias = _typing.Literal["_count", b"_count"]  # noqa: Y015
