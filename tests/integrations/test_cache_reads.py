@@ -89,7 +89,7 @@ def test_sessions_of_flask_are_read_linearizably_by_default(
     app = Flask(__name__)
     app.config.update(
         SESSION_TYPE="cachelib",
-        SESSION_CACHELIB=KvorumCache("memory:", near_cache=True, **options),
+        SESSION_CACHELIB=KvorumCache("memory:", user_field="user", near_cache=True, **options),
         SESSION_KEY_PREFIX=prefix,
     )
     Session(app)

@@ -174,14 +174,14 @@ def test_a_new_session_does_not_replace_another_one() -> None:
 
 
 @pytest.mark.parametrize("value", [None, b"\x80 not a pickle"])
-def test_the_cookie_of_a_missing_or_damaged_session_is_deleted(value: bytes | None) -> None:
+def test_the_cookie_of_a_missing_or_damaged_session_is_left_alone(value: bytes | None) -> None:
     browser, store = logged_in(), shared_store("memory:")
     [entry] = store.list("django:", keys_only=True)
     store.delete(entry.key)
     if value is not None:
         store.put(entry.key, value, type="bytes")
     response = browser.get("/whoami")
-    assert (response.content, response.cookies["sessionid"].value) == (b"nobody", "")
+    assert (response.content, response.cookies, response["Vary"]) == (b"nobody", {}, "Cookie")
 
 
 @pytest.mark.parametrize(

@@ -84,7 +84,9 @@ def flask_visit(target: str, extension: str) -> Visit:
         case "limiter":
             app.get("/")(Limiter(lambda: "ann", app=app, storage_uri=target).limit(RATE)(page))
         case "session":
-            app.config.update(SESSION_TYPE="cachelib", SESSION_CACHELIB=KvorumCache(target))
+            app.config.update(
+                SESSION_TYPE="cachelib", SESSION_CACHELIB=KvorumCache(target, user_field=False)
+            )
             Session(app)
             app.get("/")(page)
             with browser.session_transaction() as stored:

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
+from itertools import count
 from typing import Any
 from unittest.mock import patch
 
@@ -15,8 +16,9 @@ from django.test import override_settings
 from flask_caching import Cache
 from flask_session import Session
 
-from kvorum import KV
+from kvorum import KV, InvalidArgument
 from kvorum._base.protocol.operations import is_renewal
+from kvorum.integrations._cache_store import CacheStore
 from kvorum.integrations.cachelib import KvorumCache
 from kvorum.integrations.django_sessions import SessionStore
 from tests.integrations import django_site
@@ -28,7 +30,8 @@ USER = "_auth_user_id"
 
 def flask_app(**config: Any) -> flask.Flask:
     app = flask.Flask(__name__)
-    app.config |= {"SESSION_TYPE": "cachelib", "SESSION_CACHELIB": KvorumCache("memory:"), **config}
+    cache = KvorumCache("memory:", user_field=USER)
+    app.config |= {"SESSION_TYPE": "cachelib", "SESSION_CACHELIB": cache, **config}
     Session(app)
     return app
 
@@ -96,14 +99,14 @@ LOGOUTS: dict[str, Callable[[Any], object]] = {
 SLOW_VIEWS: dict[str, Callable[[Any], object]] = {
     "reads": lambda _: None,
     "writes": lambda request: request.session.update({"cart": [1]}),
-    "changes the user": lambda request: request.session.update({USER: {"seen": 2}}),
+    "changes the user": lambda request: request.session.update({USER: {"id": 1, "seen": 2}}),
 }
 
 
 @pytest.mark.parametrize("logout", LOGOUTS)
 def test_a_slow_request_does_not_undo_a_logout(begin: Begin, logout: str) -> None:
     for view in SLOW_VIEWS.values():
-        key = create(begin, {USER: {"seen": 1}, "cart": []})
+        key = create(begin, {USER: {"id": 1, "seen": 1}, "cart": []})
         slow, leaving = begin(key), begin(key)
         LOGOUTS[logout](leaving)
         leaving.finish()
@@ -164,6 +167,38 @@ def test_both_requests_of_a_double_click_log_in(begin: Begin) -> None:
     assert stored(begin, key) == {}
 
 
+def test_a_second_new_key_may_come_at_any_moment_of_the_first(begin: Begin) -> None:
+    """The second request runs completely, after one of the calls that the first one makes."""
+    run = CacheStore._run
+    for moment in range(8):
+        key = create(begin, {USER: "ann"})
+        first, second, calls = begin(key), begin(key), count()
+
+        def interrupted(*arguments: Any) -> Any:
+            result = run(*arguments)
+            if next(calls) == moment:  # noqa: B023 - only used in this iteration
+                second.rotate()  # noqa: B023 - as above
+                second.finish()  # noqa: B023 - as above
+            return result
+
+        with patch.object(CacheStore, "_run", interrupted):
+            first.rotate()
+            first.finish()
+        if next(calls) > moment:
+            assert [stored(begin, one.finish()) for one in (first, second)] == [{USER: "ann"}] * 2
+
+
+def test_flask_needs_the_field_of_the_user() -> None:
+    app = flask_app(SESSION_CACHELIB=KvorumCache("memory:"))
+    with pytest.raises(InvalidArgument, match=r'user_field="user_id".*user_field=False'):
+        create(partial(FlaskRequest, app), {"user_id": 1})
+    app = flask_app(SESSION_CACHELIB=KvorumCache("memory:", user_field=False))
+    key = create(begin := partial(FlaskRequest, app), {"theme": "dark"})
+    assert stored(begin, key) == {"theme": "dark"}
+    with app.app_context():
+        assert KvorumCache("memory:").set("session:of a conference", {"room": 1})
+
+
 def test_concurrent_requests_of_a_user_all_get_new_keys(begin: Begin) -> None:
     """Django replaces the key in any view after a change of SECRET_KEY."""
     key = create(begin, {USER: "ann"})
@@ -207,7 +242,7 @@ def test_a_request_that_only_reads_stores_nothing_if_its_pickle_differs(begin: B
 @pytest.mark.parametrize("config", [{}, {"SESSION_KEY_PREFIX": "s.", "SESSION_ID_LENGTH": 20}])
 @pytest.mark.parametrize("key_prefix", [None, "sessions"])
 def test_clearing_a_cache_of_flask_leaves_the_sessions(config: Any, key_prefix: str | None) -> None:
-    sessions = KvorumCache("memory:", key_prefix=key_prefix)
+    sessions = KvorumCache("memory:", key_prefix=key_prefix, user_field=USER)
     app = flask_app(SESSION_CACHELIB=sessions, **config)
     app.config.update(CACHE_TYPE="kvorum.integrations.cachelib.KvorumCache", CACHE_ARGS=["memory:"])
     cache, plain = Cache(app), KvorumCache("memory:")
@@ -228,7 +263,7 @@ def test_clearing_a_cache_of_flask_leaves_the_sessions(config: Any, key_prefix: 
 
 @pytest.mark.parametrize("alias", ["default", "sessions"])
 def test_only_their_own_cache_clears_the_sessions_of_django(alias: str) -> None:
-    cache = {"BACKEND": django_site.BACKEND, "LOCATION": "memory:"}
+    cache = {"BACKEND": django_site.BACKEND, "LOCATION": "memory:", "OPTIONS": {"prefix": "django"}}
     copy = "django.contrib.sessions.cached_db" + "a" * 32
     with override_settings(CACHES={"default": cache, alias: cache}, SESSION_CACHE_ALIAS=alias):
         key = create(DjangoRequest, {USER: "ann"})

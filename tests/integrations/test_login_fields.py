@@ -127,15 +127,16 @@ async def test_a_full_store_allows_a_log_out(kv, browser, how, more, status):
 
 
 @pytest.mark.parametrize("first", [[], [LOG_OUTS["clear"]]], ids=["same session", "new session"])
-@pytest.mark.parametrize(
-    "late", [sets(theme="dark"), sets(role="admin"), LOG_OUTS["clear"], LOG_OUTS["logout"]]
-)
+@pytest.mark.parametrize("late", [{"theme": "dark"}, {"role": "admin"}, "clear", "logout"], ids=str)
 async def test_a_token_from_before_a_login_has_no_power(browser, first, late):
     browser.options["login_fields"] = ["role"]
     earlier = browser.copy()
     expected = await browser.get(*first, sets(user="ann"))
     assert await earlier.get() == {}
-    assert "set-cookie" not in (await earlier.send(late)).headers
+    if isinstance(late, dict):
+        assert await earlier.get(sets(**late)) == await earlier.get() == late
+    else:
+        assert "set-cookie" not in (await earlier.send(LOG_OUTS[late])).headers
     assert await browser.get() == expected
 
 
@@ -204,13 +205,10 @@ async def test_a_login_works_after_a_double_click_on_log_out(browser, store, opt
     assert (await store.get(browser.cookies["session"])).data == expected
 
 
-async def test_a_change_with_a_retired_token_does_not_undo_a_login(browser):
-    delayed = browser.copy()
-    await browser.get(LOG_OUTS["clear"], sets(user="ann"))
-    browser.receive(await delayed.send(sets(last_seen=1)))
-    assert await browser.get() == {"user": "ann"}
-    await browser.send(LOG_OUTS["clear"])
-    assert await browser.get() == {}
+async def test_a_change_after_a_lost_login_gets_a_session(browser):
+    await browser.send(LOG_OUTS["clear"], sets(user="ann"))
+    await browser.get(sets(state="123"))
+    assert await browser.get() == {"state": "123"}
 
 
 @pytest.mark.parametrize("how", LOG_OUTS)

@@ -21,7 +21,7 @@ from django.test import RequestFactory, override_settings
 from flask_session import Session
 from starlette.responses import Response
 
-from kvorum import KV
+from kvorum import KV, InvalidArgument
 from kvorum.integrations._session_merge import LoginFields
 from kvorum.integrations.cachelib import KvorumCache
 from kvorum.integrations.starlette import SessionMiddleware
@@ -29,7 +29,7 @@ from kvorum.patterns import SessionStore
 from tests.integrations import django_site
 from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.web.overlapping import (
-    LOGIN_FIELDS,
+    ANN,
     VIEWS,
     Answer,
     Browser,
@@ -37,12 +37,15 @@ from tests.support.web.overlapping import (
     Site,
     Steps,
     carry_out,
+    check_lost_responses,
     check_model,
+    check_repeated_logins,
 )
 
 django_site.configure()
 
 VECTORS = json.loads(Path(__file__).with_name("session_merges.json").read_text("utf-8"))
+LOGIN_OPTIONS: dict[str, Any] = {"user_field": "user", "login_fields": ["verified"]}
 
 
 class ThreadedSite(ABC):
@@ -97,7 +100,7 @@ class DjangoSite(ThreadedSite):
 class FlaskSite(ThreadedSite):
     def __init__(self, **config: object) -> None:
         self._app = app = flask.Flask(__name__)
-        cache = KvorumCache("memory:", login_fields=LOGIN_FIELDS, call_timeout=DEADLINE_SECONDS)
+        cache = KvorumCache("memory:", call_timeout=DEADLINE_SECONDS, **LOGIN_OPTIONS)
         app.config.update(SESSION_TYPE="cachelib", SESSION_CACHELIB=cache, TESTING=True, **config)
         Session(app)
 
@@ -132,16 +135,11 @@ class StarletteSite:
             await may_end.wait()
             if steps == [["renew"]]:  # A login replaces the token without this call.
                 await scope["state"]["session"].rotate()
-            carry_out(steps, session, renew=lambda: None, clear=session.clear, end=session.clear)
+            calls = dict.fromkeys(["renew", "pause"], lambda: None)
+            carry_out(steps, session, clear=session.clear, end=session.clear, **calls)
             await Response()(scope, receive, send)
 
-        app = SessionMiddleware(
-            view,
-            store=self._store,
-            request_session=True,
-            user_field="user",
-            login_fields=["verified"],
-        )
+        app = SessionMiddleware(view, store=self._store, request_session=True, **LOGIN_OPTIONS)
         scope = {"type": "http", "headers": [(b"cookie", cookie.encode())]}
         task = asyncio.create_task(app(scope, messages.get, messages.put))
 
@@ -157,7 +155,7 @@ class StarletteSite:
 
 @pytest.fixture(params=["Django", "Flask", "Starlette"])
 def site(request: pytest.FixtureRequest, kv: KV) -> Iterator[Site]:
-    with django_site.cache_settings("memory:", call_timeout=30, login_fields=LOGIN_FIELDS):
+    with django_site.cache_settings("memory:", call_timeout=30, **LOGIN_OPTIONS):
         yield {"Django": DjangoSite, "Flask": FlaskSite, "Starlette": partial(StarletteSite, kv)}[
             request.param
         ]()
@@ -170,9 +168,20 @@ def test_the_shared_vectors(vector: dict[str, Any]) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("user", [None, "ann"])
-async def test_all_pairs_and_random_triples(site: Site, user: str | None) -> None:
+@pytest.mark.parametrize("user", [None, ANN], ids=["visitor", "user"])
+async def test_all_pairs_and_random_triples(site: Site, user: Fields | None) -> None:
     await check_model(site, user)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("user", [None, ANN], ids=["visitor", "user"])
+async def test_a_browser_recovers_from_lost_responses(site: Site, user: Fields | None) -> None:
+    await check_lost_responses(site, user)
+
+
+@pytest.mark.slow
+async def test_a_repeated_login_logs_in(site: Site) -> None:
+    await check_repeated_logins(site)
 
 
 async def logged_in(site: Site) -> Browser:
@@ -218,6 +227,33 @@ async def test_a_poll_that_always_saves_does_not_undo_a_login(site: Site, order:
         await browser.get(VIEWS["add to cart"])
         await browser.overlap(["login", "poll"], order)
         assert await browser.get([]) == {"cart": ["pen"], "user": "bob"}
+
+
+@pytest.mark.parametrize("site", ["Django"], indirect=True)
+async def test_a_site_that_always_saves_recovers_from_a_lost_login(site: Site) -> None:
+    with override_settings(SESSION_SAVE_EVERY_REQUEST=True):
+        browser = Browser(site)
+        await browser.get(VIEWS["add to cart"])
+        _, poll = await browser.overlap(["login", "poll"], [0, 0, 1, 1], lost={0})
+        assert poll.answer == Answer(200, [])
+        await browser.get(VIEWS["choose a theme"])
+        assert await browser.get([]) == {"theme": "dark"}
+
+
+@pytest.mark.parametrize("site", ["Django", "Flask"], indirect=True)
+async def test_a_double_click_on_the_first_step_of_a_login_gets_a_session(site: Site) -> None:
+    browser = Browser(site)
+    await browser.get(VIEWS["add to cart"])
+    steps = [["renew"], ["set", "pending", "ann"]]
+    lost, repeated = [(await site.begin(browser.cookie, steps))[1] for _ in range(2)]
+    await lost()
+    browser.receive(await repeated())
+    assert await browser.get([]) == {"pending": "ann"}
+
+
+async def test_an_object_without_an_id_is_refused_as_a_user(site: Site) -> None:
+    with pytest.raises(InvalidArgument, match=r'user_field="user\.email"'):
+        await Browser(site).get([["set", "user", {"email": "ann@example.org"}]])
 
 
 async def test_a_changed_login_field_fails_no_request(site: Site) -> None:

@@ -73,7 +73,7 @@ class Site:
 
     @cached_property
     def flask_cache(self) -> cachelib.KvorumCache:
-        cache = cachelib.KvorumCache("memory:")
+        cache = cachelib.KvorumCache("memory:", user_field=False)
         cache.set("a", 1)
         return cache
 
@@ -147,8 +147,7 @@ CALLS: dict[str, dict[str, tuple[Callable[[Any], Any], str]]] = {
     "django_user": {
         "read": (lambda browser: browser.get("/whoami"), "get"),
         "write": (lambda browser: browser.get("/visit"), "get txn"),
-        # The new session and the record of its successor are sent together.
-        "login": (lambda browser: browser.get("/log_in"), "get txn txn txn txn"),
+        "login": (lambda browser: browser.get("/log_in"), "get txn txn txn"),
         "logout": (lambda browser: browser.get("/log_out"), "delete"),
     },
     "django_visitor": {

@@ -244,31 +244,22 @@ async def test_a_response_for_an_ended_session_does_not_change_the_cookie(
 type Act = Callable[[RequestSession], Awaitable[object]]
 
 
-async def load_first(session: RequestSession) -> None:
-    await session.load()
-
-
-async def do_nothing(session: RequestSession) -> None:
-    """Let the update load the session."""
-
-
 async def log_out_and_in(session: RequestSession) -> None:
     await session.logout()
     await session.login("ann")
 
 
-@pytest.mark.parametrize("before", [load_first, do_nothing])
 @pytest.mark.parametrize(
     "meanwhile", [lambda session: session.login("ann"), RequestSession.rotate, log_out_and_in]
 )
 async def test_a_slow_request_does_not_replace_the_cookie_of_a_faster_one(
-    store: SessionStore, before: Act, meanwhile: Act
+    store: SessionStore, meanwhile: Act
 ) -> None:
     has_begun, may_end = asyncio.Event(), asyncio.Event()
 
     async def slow(request: Request) -> Response:
         session = session_of(request)
-        await before(session)
+        await session.load()
         has_begun.set()
         await may_end.wait()
         await session.update({"seconds": 12})
@@ -290,6 +281,15 @@ async def test_a_slow_request_does_not_replace_the_cookie_of_a_faster_one(
         may_end.set()
         assert "Set-Cookie" not in (await running).headers
         assert (await client.get("/whoami")).json() == expected is not None
+
+
+async def test_an_update_after_a_lost_login_gets_a_session(app: ASGIApp) -> None:
+    async with client_of(app) as client:
+        old = {"Cookie": f"session={cookie_of(await client.get('/add/book'))}"}
+        await client.get("/login/ann")
+        new = cookie_of(await client.get("/add/pen", headers=old))
+        again = await client.get("/add/ink", headers={"Cookie": f"session={new}"})
+        assert "Set-Cookie" not in again.headers
 
 
 async def test_concurrent_updates_by_functions_lose_nothing(store: SessionStore) -> None:

@@ -9,11 +9,12 @@ from tests.support.workers import CURRENT, worker
 pytestmark = pytest.mark.slow
 
 FLASK_WORKER = """
-import flask, flask_session
+import flask, flask_login, flask_session
 from kvorum.integrations.cachelib import KvorumCache
 
 app = flask.Flask("shop")
 app.config.update(SESSION_TYPE="cachelib", SESSION_CACHELIB=KvorumCache(target, call_timeout=60))
+flask_login.LoginManager(app)
 flask_session.Session(app)
 
 def begin(key):
@@ -24,10 +25,45 @@ def finish(**fields):
     flask.session.update(fields)
     app.session_interface.save_session(app, flask.session, flask.Response())
     return flask.session.sid
+
+def renew():
+    app.session_interface.regenerate(flask.session)
+
+def clear():
+    flask.session.clear()
+"""
+
+DJANGO_WORKER = """
+import contextlib, django
+from django.conf import settings
+from django.contrib.sessions.backends.base import UpdateError
+
+cache = {"BACKEND": "kvorum.integrations.django.KvorumCache", "LOCATION": target}
+settings.configure(SECRET_KEY="test", CACHES={"default": cache | {"OPTIONS": {"call_timeout": 60}}})
+django.setup()
+from kvorum.integrations.django_sessions import SessionStore
+
+def begin(key):
+    global session, renew, clear
+    session = SessionStore(key)
+    renew, clear = session.cycle_key, session.flush
+    return dict(session.items())
+
+def finish(**fields):
+    session.update(fields)
+    with contextlib.suppress(UpdateError):
+        if not session.is_empty():
+            session.save()
+    return session.session_key
 """
 
 
-def test_a_slow_flask_request_keeps_what_an_old_worker_has_done(tmp_path):
+@pytest.mark.parametrize(
+    ("program", "field"),
+    [(FLASK_WORKER, "_user_id"), (DJANGO_WORKER, "_auth_user_id")],
+    ids=["Flask", "Django"],
+)
+def test_requests_overlap_on_old_and_new_workers(tmp_path, program, field):
     directory = str(tmp_path / "store")
     with (
         kvorum.open_sync(directory),
@@ -35,15 +71,31 @@ def test_a_slow_flask_request_keeps_what_an_old_worker_has_done(tmp_path):
         worker(CURRENT, tmp_path, directory) as new,
     ):
         for one in old, new:
-            one.run(FLASK_WORKER)
-        begin = "begin({!r})".format(old.value("begin('') or finish(user='ann')"))
-        assert new.value(begin) == old.value(begin) == {"user": "ann"}
-        old.run("finish(theme='dark')")
-        new.run("finish(cart=1)")
-        assert new.value(begin) == old.value(begin) == {"user": "ann", "theme": "dark", "cart": 1}
-        old.run("flask.session.clear() or finish()")
-        new.run("finish(cart=2)")
-        assert new.value(begin) == old.value(begin) == {}
+            one.run(program)
+        user = {field: "ann"}
+        for fast, slow in (old, new), (new, old):
+
+            def stored(key):
+                found = new.value(f"begin({key!r})")
+                assert old.value(f"begin({key!r})") == found
+                return found
+
+            stored(key := fast.value("begin('') or finish(cart=0)"))
+            key = fast.value(f"renew() or finish(**{user})")
+            assert stored(key) == user | {"cart": 0}
+            fast.run("finish(theme='dark')")
+            slow.run("finish(cart=1)")
+            assert stored(key) == user | {"theme": "dark", "cart": 1}
+
+            keys = [one.value("renew() or finish()") for one in (fast, slow)]
+            assert [stored(key).get(field) for key in keys] == ["ann", "ann"]
+            key = fast.value("renew() or finish()")
+            slow.run("clear() or finish()")
+            assert stored(key) == {}
+
+            stored(key := fast.value(f"finish(**{user})"))
+            fast.run("clear() or finish()")
+            assert stored(slow.value("renew() or finish(cart=2)")) == {}
 
 
 STARLETTE_WORKER = """

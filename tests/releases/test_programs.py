@@ -67,6 +67,8 @@ def faults_of(program: str, runner: Worker, folder: Path) -> list[str]:
     printed = (folder / "output").read_text().splitlines()
     promises = re.findall(r"print\(.*\)  # (.*)$", program, re.M)
     if len(printed) != len(promises):
+        if "Exception on /" in (errors := (folder / "errors").read_text()):  # from Flask
+            return [f"status 500: {errors}"]
         return [f"{printed} instead of {promises}"]
     return [
         f"{line!r} instead of {promise!r}"

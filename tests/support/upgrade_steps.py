@@ -12,7 +12,13 @@ class Step:
     new: str
 
 
-REFUSED: tuple[Step, ...] = ()
+REFUSED: tuple[Step, ...] = (
+    Step(
+        "need the field that holds the user",
+        r'(SESSION_CACHELIB"\] = KvorumCache\(.*)\)',
+        r"\1, user_field=False)",
+    ),
+)
 """A program gets such a step only after it has failed with the error."""
 
 CORRECTED: tuple[Step, ...] = ()

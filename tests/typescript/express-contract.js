@@ -14,7 +14,8 @@ const HOUR = 3_600_000;
 const kv = await Kvorum.connect();
 after(() => kv.close());
 
-const store = expressStore(session, kv, { ttlMs: 5 * HOUR });
+const loginFields = ["passport.user", "user"];
+const store = expressStore(session, kv, { ttlMs: 5 * HOUR, userField: false, loginFields });
 const [get, set, touch, destroy] = ["get", "set", "touch", "destroy"].map((name) =>
   promisify(store[name]),
 );
@@ -143,6 +144,7 @@ const OVERLAPS = {
   "regenerate": [(data) => call(data, "regenerate"), assign({ a: 1 }), {}],
   "removal": [(data) => void delete data.passport, assign({ token: "b" }), { token: "a" }],
   "inner removal": [assign({ passport: {} }), assign({ a: 1 }), { ...LOGIN, passport: {} }],
+  "a removed token": [(data) => void delete data.token, assign({ token: "b" }), { passport: LOGIN.passport }],
   "two removals": [assign({ token: null }), assign({ passport: {} }), { passport: {}, token: null }],
   "additions": [assign({ a: 1 }), assign({ b: 2 }), { ...LOGIN, a: 1, b: 2 }],
   "one field": [assign({ token: "b" }), assign({ token: "c" }), { ...LOGIN, token: "c" }],
@@ -227,6 +229,36 @@ test("destroyAll ends a login from before userField, and one with a slow request
   });
   await visit((data) => assert.equal(data.passport, undefined));
   assert.equal(await promisify(store.get)("earlier"), undefined);
+});
+
+test("a regenerate does not undo destroyAll", async (context) => {
+  const visit = await browserOf(context, { store: stores.userField, resave: false });
+  await visit(assign({ passport: { user: { id: "olga" } } }));
+  await visit(async (data, request) => {
+    assert.equal(await logins.destroyAll("olga"), 1);
+    await call(data, "regenerate");
+    request.session.passport = data.passport;
+  });
+  await visit((data) => assert.equal(data.passport, undefined));
+});
+
+test("a store without userField refuses the first request that stores something", async (context) => {
+  const store = expressStore(session, kv, { name: "unnamed" });
+  const { mock } = context.mock.method(process, "emitWarning", () => {});
+  const visit = await browserOf(context, { store, resave: false, saveUninitialized: true });
+  const id = await visit();
+  await assert.rejects(visit(assign({ userId: 1 })), /userField: "userId".*userField: false/);
+  await visit(async (data) => {
+    await assert.rejects(call(Object.assign(data, { userId: 1 }), "save"), /userField/);
+    delete data.userId;
+  });
+  assert.deepEqual(Object.keys(await promisify(store.get)(id)), ["cookie"]);
+  assert.equal(mock.callCount(), 1);
+});
+
+test("an object without an ID is refused as a user", async () => {
+  const data = { cookie: cookieOf(HOUR), passport: { user: { email: "olga@example.org" } } };
+  await assert.rejects(promisify(stores.userField.set)("a", data), /"passport.user.email"/);
 });
 
 test("a response is final while the store saves its session", async (context) => {

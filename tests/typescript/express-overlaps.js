@@ -9,7 +9,7 @@ import { expressStore, Kvorum } from "kvorum";
 
 const kv = await Kvorum.connect({ timeoutMs: 60_000 });
 const name = process.env.STORE_NAME;
-const store = expressStore(session, kv, { name, loginFields: ["user", "verified"] });
+const store = expressStore(session, kv, { name, userField: "user", loginFields: ["verified"] });
 const options = { resave: false, saveUninitialized: false, rolling: true };
 const app = express().use(session({ store, secret: "test", cookie: { maxAge: 1e6 }, ...options }));
 const fieldsOf = ({ cookie: _, ...fields }) => fields;
@@ -20,16 +20,19 @@ async function carryOut(request, [step, name, value]) {
   if (step === "set") data[name] = value;
   else if (step === "pop") delete data[name];
   else if (step === "append") data[name] = [...(data[name] ?? []), value];
-  else if (step === "grant") data[name] = data.user;
+  else if (step === "grant") data[name] = data.user?.id ?? data.user;
+  else if (step === "member") data.user?.id && (data.user[name] = value ?? undefined);
   else await promisify(step === "end" ? data.destroy : data.regenerate).call(data);
   if (step === "renew") Object.assign(request.session, fieldsOf(data));
 }
 
 app.get("/:number", async (request, response) => {
   const { steps, loaded, mayEnd } = requests[request.params.number];
-  loaded.resolve(fieldsOf(request.session));
-  await mayEnd.promise;
-  for (const step of steps) await carryOut(request, step);
+  const seen = structuredClone(fieldsOf(request.session));
+  for (const step of steps.some(([name]) => name === "pause") ? steps : [["pause"], ...steps]) {
+    if (step[0] === "pause") await (loaded.resolve(seen), mayEnd.promise);
+    else await carryOut(request, step);
+  }
   response.json(null);
 });
 const server = app.listen(0, "127.0.0.1");

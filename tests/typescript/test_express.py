@@ -23,7 +23,15 @@ from tests.support.typescript_calls import COUNTING
 from tests.support.typescript_manual import REFERENCE, SHOP
 from tests.support.web.browser import chromium
 from tests.support.web.consoles import console_of
-from tests.support.web.overlapping import Answer, Steps, check_model
+from tests.support.web.overlapping import (
+    ANN,
+    Answer,
+    Fields,
+    Steps,
+    check_lost_responses,
+    check_model,
+    check_repeated_logins,
+)
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -91,10 +99,16 @@ async def express_site(node: SecuredNode, site: Path, name: str) -> AsyncIterato
         await process.wait()
 
 
-@pytest.mark.parametrize("user", [None, "ann"])
-async def test_overlapping_requests(node: SecuredNode, site: Path, user: str | None) -> None:
+@pytest.mark.parametrize("user", [None, ANN], ids=["visitor", "user"])
+async def test_overlapping_requests(node: SecuredNode, site: Path, user: Fields | None) -> None:
     async with express_site(node, site, "sessions") as express:
         await check_model(express, user)
+        await check_lost_responses(express, user)
+
+
+async def test_repeated_logins(node: SecuredNode, site: Path) -> None:
+    async with express_site(node, site, "sessions") as express:
+        await check_repeated_logins(express)
 
 
 async def test_the_console_does_not_undo_a_logout(node: SecuredNode, site: Path) -> None:

@@ -255,27 +255,6 @@ class CacheStore:
             )
         return self._put_if(key, value, ttl, exists=False, if_ignored=if_ignored)
 
-    def add_each(self, values: Mapping[str, tuple[bytes, float | None]]) -> dict[str, bool]:
-        """Like `add` for several keys, each with its value and its `ttl`, in one round trip."""
-        encoded = {self._key(key): value for key, value in values.items()}
-
-        async def write(kv: KV, key: bytes) -> bool:
-            value, ttl = encoded[key]
-            with suppress(Conflict):
-                await kv.put(
-                    key,
-                    value,
-                    ttl=_lifetime(ttl),
-                    exists=False,
-                    type="bytes",
-                    timeout=self._timeout,
-                )
-                return True
-            return False
-
-        with self._forgetting(values):
-            return self._each(write, values)
-
     def replace(self, key: str, value: bytes, ttl: float | None) -> bool:
         """Store the value if the key exists, and return whether that was so."""
         if _has_expired(ttl):

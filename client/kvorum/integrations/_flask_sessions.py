@@ -3,7 +3,7 @@
 Flask-Session gets the session of the cookie when a request begins, and sets it when the request
 ends. `regenerate` deletes it in between, and the request then sets it with another key.
 
-    replaced:KEY        the session KEY as `regenerate` has found it; expires after a minute
+    replaced:KEY        a user's session KEY as `regenerate` has found it; expires after a minute
     successor:N:KEY     the records of _successors.py
 
 Without the first record, a second `regenerate` could not tell a double click from a logout.
@@ -16,13 +16,15 @@ import re
 import secrets
 import sys
 from collections.abc import Mapping
+from contextlib import suppress
 from math import ceil
 from typing import Any, Final
 
+from kvorum.errors import InvalidArgument, QuotaExceeded
 from kvorum.integrations._cache_store import CacheStore
 from kvorum.integrations._loaded_session import LoadedSession
 from kvorum.integrations._session_merge import Data, LoginFields
-from kvorum.integrations._successors import LOGIN, Successors
+from kvorum.integrations._successors import Successors
 from kvorum.patterns.sessions import RETIRED_SECONDS
 
 _DEFAULT_PREFIX: Final = "session:"
@@ -49,6 +51,17 @@ def session_cache() -> object:
     """The cache that has the sessions of the current application, or None."""
     flask = _flask()
     return flask and getattr(flask.current_app.session_interface, "cache", None)
+
+
+def check_user_is_known(cache: object) -> None:
+    """For a cache without `user_field`: refuse sessions unless Flask-Login has the user."""
+    if session_cache() is cache and not hasattr(_flask().current_app, "login_manager"):
+        raise InvalidArgument(
+            "the sessions of Flask need the field that holds the user, or a slow request could "
+            'pass a right to the next user: write KvorumCache(..., user_field="user_id") with the '
+            "name of your field. If nobody logs in, pass user_field=False. Flask-Login needs no "
+            "option"
+        )
 
 
 def session_keys(config: Mapping[str, Any]) -> re.Pattern[bytes]:
@@ -95,9 +108,7 @@ class CookieSession:
         """Store the session at the end of the request. Return False if nothing was stored."""
         loaded = self._loaded
         if loaded is None:
-            is_new = self._is_deleted or self._logins.has_user(fields)
-            may_save = is_new or not self._successors.is_replaced(self.key)
-            is_saved = may_save and self._put(key, fields, ttl)
+            is_saved = self._put(key, fields, ttl)
         elif key != self.key and self._is_deleted:
             is_saved = self._save_successor(loaded, key, fields, ttl)
         elif key != self.key or (
@@ -106,10 +117,10 @@ class CookieSession:
             is_saved = self._put(key, fields, ttl)
         else:
             is_saved = loaded.save(fields, ttl) or self._save_late(loaded, fields, ttl)
-        if not is_saved:
+        if is_saved:
+            self.leaves_cookie = False  # A `delete` may have come first in the same view.
+        else:
             self._leave_cookie()
-        elif self._logins.has_user(fields):  # A login can follow a `delete` in the same view.
-            self.leaves_cookie = False
         return is_saved
 
     def delete(self, key: str) -> bool:
@@ -117,7 +128,7 @@ class CookieSession:
         loaded, is_logout = self._loaded, not _flask().session
         if loaded is None or key != self.key:
             self._is_deleted = True
-            if loaded is None and is_logout and not self._successors.end(self.key):
+            if is_logout and not self._successors.end(self.key) and loaded is None:
                 self._leave_cookie()
             return any(self.store.delete([key]).values())
         if is_logout and loaded.seen.keys() - {"_permanent"} == {"_flashes"}:
@@ -133,13 +144,18 @@ class CookieSession:
             if not has_ended:
                 self._leave_cookie()
             return has_ended
-        existed = self.take()
+        if not self._logins.has_user(loaded.seen):
+            return self.take()
+        # The record precedes the deletion, so a second `regenerate` always finds one of the two.
         record = f"replaced:{key}"
-        if self._taken is not None:
-            self.store.set({record: self._serializer.dumps(self._taken)}, RETIRED_SECONDS)
-        elif (value := self.store.get_one(record, is_session=True)) is not None:
+        if (value := self.store.get_one(key, is_session=True)) is not None:
+            with suppress(QuotaExceeded):  # A full store must not prevent the deletion.
+                self.store.set({record: value}, RETIRED_SECONDS)
+        if self.take():
+            return True
+        if (value := value or self.store.get_one(record, is_session=True)) is not None:
             self._taken, self._is_second = self._serializer.loads(value), True
-        return existed
+        return False
 
     def take(self) -> bool:
         """Delete the key of the cookie, so that only this request can continue its session."""
@@ -156,12 +172,15 @@ class CookieSession:
         if moved is None or not self._put(key, moved, ttl):
             return False
         seen, logins = loaded.seen, self._logins
-        if logins.has_user(moved):
-            is_login = logins.logs_in(seen, fields)
-            earlier = self._successors.add(self.key, LOGIN if logins.logs_in(seen, moved) else key)
-            is_valid = is_login or not earlier or self._successors.keep_the_user(earlier)
+        if logins.logs_in(seen, fields) or logins.logs_out(seen, fields):
+            if logins.has_user(seen):
+                self._successors.end(self.key)
+            is_valid = True
+        elif logins.has_user(moved):
+            earlier = self._successors.add(self.key, key)
+            is_valid = not earlier or self._successors.keep_the_user(earlier)
         else:
-            is_valid = not (self._is_second and self._successors.is_replaced(self.key))
+            is_valid = not self._is_second
         if not is_valid:
             self.store.delete([key])
         return is_valid

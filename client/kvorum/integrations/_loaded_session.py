@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from kvorum.entry import Entry
 from kvorum.integrations._cache_store import CacheStore
-from kvorum.integrations._session_merge import Data, LoginFields
+from kvorum.integrations._session_merge import PERMANENT, Data, LoginFields
 from kvorum.integrations._successors import Successors
 
 
@@ -75,8 +75,8 @@ class LoadedSession:
         A request that has seen no user logs nobody out, so it spares a login that it has missed.
         """
         if self._logins.has_user(self.seen):
-            if not any(self._store.delete([self.key]).values()):
-                successors.end(name)
+            self._store.delete([self.key])
+            successors.end(name)
             return True
         taken = self.take(lambda stored: not self._logins.has_user(stored))
         return successors.end(name) if taken is None else not self._logins.has_user(taken)
@@ -85,11 +85,14 @@ class LoadedSession:
         """Return what the key that replaces this one gets, or None if the session has ended.
 
         `taken` is the result of `take`. If the rule refuses the changes, the session moves without
-        them. A request that keeps no field begins a new session, whatever its login fields are.
+        them. If an anonymous session has ended, the changes begin a new one.
         """
         seen = self.seen
         if (merged := self._logins.merge(seen, fields, taken)) is not None:
             return merged
-        if taken is None and not self._logins.has_user(seen):
-            return None if self._logins.keeps_a_field(seen, fields) else fields
-        return taken
+        if taken is not None or self._logins.has_user(seen):
+            return taken
+        changed = self._logins.changes(seen, fields)
+        if not changed and self._logins.keeps_a_field(seen, fields):
+            return None
+        return {name: fields[name] for name in fields if name in changed or name == PERMANENT}

@@ -11,7 +11,9 @@ This engine saves a session with one write, which the store refuses if the sessi
 _session_merge.py decides what is stored if another request has changed the session.
 
 Django deletes a cookie whose key names no session. That would undo a login which has just replaced
-the key, so this engine first asks _successors.py, whose records have these keys in the cache:
+the key, so this engine leaves such a cookie alone, until a request stores something.
+
+The records of _successors.py have these keys in the cache:
 
     django.contrib.sessions.successor.N.KEY     what has replaced KEY; N counts from 0
 """
@@ -21,18 +23,17 @@ from typing import Any, Final, NamedTuple
 
 from kvorum.errors import KvorumError
 from kvorum.integrations import missing
-from kvorum.integrations._cache_store import dump
 from kvorum.integrations._loaded_session import LoadedSession
 from kvorum.integrations._outage import Outage
 from kvorum.integrations._session_merge import Data, LoginFields
-from kvorum.integrations._successors import LOGIN, Successors
+from kvorum.integrations._successors import Successors
 from kvorum.integrations.django import KvorumCache
 from kvorum.integrations.django.cache import in_thread
 
 try:
     from django.conf import settings
     from django.contrib.sessions.backends import cache
-    from django.contrib.sessions.backends.base import VALID_KEY_CHARS, CreateError, UpdateError
+    from django.contrib.sessions.backends.base import VALID_KEY_CHARS, UpdateError
     from django.utils.crypto import get_random_string
 except ImportError as error:
     raise missing("django", error) from error
@@ -47,8 +48,23 @@ class _Move(NamedTuple):
     loaded: LoadedSession
     taken: Data | None
     """The last fields. None if the session had ended."""
-    earlier: list[str]
-    """The records of the requests that have replaced or ended the key before."""
+    number: int
+    """That of the record which names the new key. Only the session of a user has one."""
+
+
+class _LeaveCookie:
+    """The result of `is_empty` with which the middleware neither deletes nor sets the cookie.
+
+    The middleware deletes the cookie if the result is true. Otherwise it tests the result again,
+    and with SESSION_SAVE_EVERY_REQUEST sets the cookie if it is false. No bool avoids both, and an
+    engine has no access to the response.
+    """
+
+    def __init__(self) -> None:
+        self._answers = iter([False])
+
+    def __bool__(self) -> bool:
+        return next(self._answers, True)
 
 
 class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no types
@@ -71,8 +87,8 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
         self._loaded: LoadedSession | None = None
         self._ended_key: str | None = None
         """The key of the cookie, if it named no session or if this request has ended it."""
-        self._is_replaced = False
-        """Another request has replaced the key of the cookie, so the browser gets a newer one."""
+        self._is_outdated = False
+        """The cookie is not this request's to delete, because the browser may have a newer one."""
         self._move: _Move | None = None
         # The settings for tests often have another backend.
         self._is_ours = isinstance(self._cache, KvorumCache)
@@ -83,15 +99,17 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
     @property
     def modified(self) -> bool:
         # The middleware would set the cookie again, without knowing the expiry of the session.
-        return self._modified and not (self._is_unread() or self._must_leave_cookie())
+        return self._modified and not self._is_unread()
 
     @modified.setter
     def modified(self, modified: bool) -> None:
         self._modified = modified
 
-    def is_empty(self) -> bool:
-        # The middleware would delete the cookie.
-        return super().is_empty() and not self._is_replaced
+    def is_empty(self) -> Any:
+        if settings.SESSION_SAVE_EVERY_REQUEST and self._session_key is not None:
+            self._get_session()  # The middleware is about to load it, and it may have ended.
+        is_empty = super().is_empty()
+        return _LeaveCookie() if is_empty and self._is_outdated else is_empty
 
     def load(self) -> Any:
         if not self._ignores_errors:
@@ -105,14 +123,12 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
         data = self._get_session(no_load=must_create)
         if self._is_unread():
             return  # The store may be available again, and has the real data.
-        if not must_create and self._must_leave_cookie() and settings.SESSION_SAVE_EVERY_REQUEST:
-            raise UpdateError  # With this setting, the middleware would otherwise set the cookie.
+        if self._is_ours:
+            self._logins.check_user(data)
         may_drop = self._ignores_errors and not (must_create or self._is_login)
         with _OUTAGE if may_drop else nullcontext():
-            if self._session_key is None or not self._is_ours:
+            if must_create or self._session_key is None or not self._is_ours:
                 super().save(must_create)
-            elif must_create:
-                self._save_new(data)
             elif not self._save_existing(data):
                 raise UpdateError
         # The middleware needs a key for the cookie, also if a new session was not stored.
@@ -128,11 +144,12 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
             raise
 
     def cycle_key(self) -> None:
-        data, loaded = self._get_session(), self._loaded
+        self._get_session()
+        loaded = self._loaded
         if loaded is None or (old := self._session_key) is None or not self._has_key_of(loaded):
             super().cycle_key()
         else:
-            self._replace_key(old, loaded, data)
+            self._replace_key(old, loaded)
         self._is_login = True  # Django adds the user afterwards, and the middleware saves it.
 
     def delete(self, session_key: str | None = None) -> None:
@@ -145,7 +162,7 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
             else:
                 is_deleted = self._cache.delete(self.cache_key_prefix + key)
                 has_ended = is_deleted or self._successors.end(key)
-            self._is_replaced = not has_ended
+            self._is_outdated = not has_ended
             self._ended_key, self._loaded, self._move = key, None, None
 
     adelete = in_thread("delete")
@@ -173,51 +190,31 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
             lambda key: make_key(self.cache_key_prefix + key),
         )
 
-    def _must_leave_cookie(self) -> bool:
-        """A field after `cycle_key` counts as a login, whatever its name is."""
-        if not self._is_replaced:
-            return False
-        data = self._get_session()
-        return not (self._logins.has_user(data) or (self._is_login and data))
-
     def _has_key_of(self, loaded: LoadedSession) -> bool:
         return bool(loaded.key == self._cache.make_key(self.cache_key))
 
-    def _replace_key(self, old: str, loaded: LoadedSession, data: Data) -> None:
+    def _replace_key(self, old: str, loaded: LoadedSession) -> None:
         """Replace the key. The next save merges the changes that other requests made before."""
-        seen, new, earlier = loaded.seen, "", None
-        had_user = self._logins.has_user(seen)
-        while earlier is None:
-            new = self._get_new_session_key()
-            record = new if had_user else LOGIN
-            earlier = self._successors.create(old, record, new, dump(data), self.get_expiry_age())
+        self.create()
+        new, successors = str(self._session_key), self._successors
+        had_user = self._logins.has_user(loaded.seen)
+        number = len(successors.add(old, new)) if had_user else 0
         taken = loaded.take()
-        self._session_key, self.modified = new, True
         if taken is None and had_user:
-            if self._successors.keep_the_user(earlier):  # Another `cycle_key` has come first.
-                taken = seen
+            if successors.keep_the_user([one for one in successors.of(old) if one != new]):
+                taken = loaded.seen  # Another `cycle_key` has come first.
             else:
                 super().delete(new)  # The new key must not undo a logout.
-        self._move = _Move(old, loaded, taken, earlier)
+        self._move = _Move(old, loaded, taken, number)
 
     def _save_moved(self, move: _Move, data: Data) -> bool:
         seen, taken = move.loaded.seen, move.taken
-        if self._logins.has_user(seen):
-            if self._logins.logs_in(seen, data):
-                self._successors.note_login(move.old, len(move.earlier))
-        elif taken is None and LOGIN in move.earlier and data.keys() - seen.keys():
-            taken = seen  # This is a double click on a login, whatever the name of its field is.
+        if self._logins.has_user(seen) and self._logins.logs_in(seen, data):
+            self._successors.withdraw(move.old, move.number)
         fields = move.loaded.for_new_key(data, taken)
         return fields is not None and self._cache.replace(
             self.cache_key, fields, self.get_expiry_age()
         )
-
-    def _save_new(self, data: Data) -> None:
-        old, new = self._ended_key, self._session_key
-        if old is None or new is None or not self._logins.has_user(data):
-            super().save(must_create=True)
-        elif self._successors.create(old, LOGIN, new, dump(data), self.get_expiry_age()) is None:
-            raise CreateError
 
     def _save_existing(self, data: Data) -> bool:
         """Return False if the session has ended. Otherwise, the cookie may repeat its key."""
@@ -250,8 +247,7 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
             except Exception:  # noqa: BLE001 - like Django: a backend can raise any error for a key
                 data = None
         if data is None:
-            if self._is_ours and self._session_key is not None:
-                self._is_replaced = self._successors.is_replaced(self._session_key)
+            self._is_outdated = self._is_ours
             self._ended_key, self._session_key = self._session_key, None
             return {}
         return data

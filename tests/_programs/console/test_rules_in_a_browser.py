@@ -255,7 +255,7 @@ async def test_an_ended_session_cannot_be_created(visit: Visit, local: KV) -> No
 
 
 async def test_a_logout_of_flask_with_other_prefixes_stays(visit: Visit, tmp_path: Path) -> None:
-    app, cache = Flask(__name__), KvorumCache(str(tmp_path), prefix="logins")
+    app, cache = Flask(__name__), KvorumCache(str(tmp_path), prefix="logins", user_field=False)
     app.config |= {
         "SESSION_TYPE": "cachelib",
         "SESSION_CACHELIB": cache,

@@ -80,7 +80,9 @@ flask_site.config.update(
     CACHE_ARGS=[TARGET],
     CACHE_OPTIONS=timeout_as("call_timeout"),
     SESSION_TYPE="cachelib",
-    SESSION_CACHELIB=KvorumCache(TARGET, prefix="sessions", **timeout_as("call_timeout")),
+    SESSION_CACHELIB=KvorumCache(
+        TARGET, prefix="sessions", user_field=False, **timeout_as("call_timeout")
+    ),
 )
 Session(flask_site)
 limiter = Limiter(

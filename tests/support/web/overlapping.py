@@ -2,11 +2,12 @@
 
 A view is a list of steps. It reads the session, waits until the test lets it continue, and carries
 out its steps. All requests of a round are sent with the same cookie, but one may reach the server
-only after another has ended. The field `user` names the user, and `verified` is a further login
-field. `admin` is a right that the application has not named. Both hold the user who earned them.
+only after another has ended, and a response may get lost. The field `user` has the ID of the user,
+or an object with this ID. `verified` is a further login field, and `admin` is a right that the
+application has not named. Both hold the ID of the user who earned them.
 """
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Container, Iterator
 from dataclasses import dataclass, field
 from http.cookies import SimpleCookie
 from itertools import product
@@ -16,7 +17,7 @@ from typing import Any, NamedTuple, Protocol
 type Steps = list[list[Any]]
 type Fields = dict[str, Any]
 
-LOGIN_FIELDS = ["user", "verified"]
+ANN: Fields = {"id": "ann", "token": "old"}
 RIGHTS = ("verified", "admin")
 _DROP_RIGHTS = [["pop", name] for name in RIGHTS]
 
@@ -31,11 +32,15 @@ ORDINARY: dict[str, Steps] = {
     "follow next": [["set", "next", None]],
     "begin OAuth": [["set", "state", "new"]],
     "become admin": [["grant", "admin"]],
+    "refresh a token": [["member", "token", "new"]],
+    "revoke a token": [["member", "token", None]],
+    "note the visit": [["member", "visited", 1]],
 }
 LOGINS: dict[str, Steps] = {
     "OAuth callback": [["pop", "state"], *_DROP_RIGHTS, ["set", "user", "bob"]],
     "login": [["renew"], *_DROP_RIGHTS, ["set", "user", "bob"]],
-    "login after clear": [["clear"], ["set", "user", "eve"]],
+    "login after clear": [["clear"], ["set", "user", {"id": "eve"}]],
+    "login of Ann": [["renew"], *_DROP_RIGHTS, ["set", "user", ANN]],
 }
 LOGOUTS: dict[str, Steps] = {
     "logout": [["end"]],
@@ -69,7 +74,10 @@ class Site(Protocol):
 
 
 def carry_out(steps: Steps, session: Any, **calls: Callable[[], object]) -> None:
-    """`calls` has the functions of the framework for "renew", "clear" and "end"."""
+    """`calls` has the functions of the framework for "renew", "clear" and "end".
+
+    "member" sets a member of the user's object, or removes it for the value None.
+    """
     for step in steps:
         match step:
             case ["set", name, value]:
@@ -80,9 +88,25 @@ def carry_out(steps: Steps, session: Any, **calls: Callable[[], object]) -> None
                 session[name] = [*session.get(name, []), value]
             case ["grant", name]:
                 if "user" in session:
-                    session[name] = session["user"]
+                    session[name] = _user_in(session)
+            case ["member", name, value]:
+                if isinstance(user := session.get("user"), dict):
+                    members = (user | {name: value}).items()
+                    session["user"] = {key: one for key, one in members if one is not None}
             case [call]:
                 calls[call]()
+
+
+def _user_in(fields: Fields) -> str | None:
+    user = fields.get("user")
+    return user["id"] if isinstance(user, dict) else user
+
+
+def _flat(fields: Fields) -> Fields:
+    """The members of the user's object count like fields."""
+    if not isinstance(user := fields.get("user"), dict):
+        return fields
+    return fields | {f"user.{name}": one for name, one in user.items()} | {"user": user["id"]}
 
 
 @dataclass
@@ -102,8 +126,9 @@ class Request:
     @property
     def changes(self) -> Fields:
         """The value of a removed field is `...`."""
-        own = dict.fromkeys(self.seen, ...) | self.own
-        return {name: value for name, value in own.items() if value != self.seen.get(name, ...)}
+        seen = _flat(self.seen)
+        own = dict.fromkeys(seen, ...) | _flat(self.own)
+        return {name: value for name, value in own.items() if value != seen.get(name, ...)}
 
 
 class Browser:
@@ -117,11 +142,17 @@ class Browser:
 
     async def get(self, steps: Steps) -> Fields:
         seen, finish = await self._site.begin(self.cookie, steps)
-        self.receive(await finish())
+        self.receive(answer := await finish())
+        assert answer.status == 200
         return seen
 
-    async def overlap(self, names: list[str], order: list[int]) -> list[Request]:
-        """Each number is twice in `order`: its request reads, and later it ends."""
+    async def overlap(
+        self, names: list[str], order: list[int], lost: Container[int] = ()
+    ) -> list[Request]:
+        """Each number is twice in `order`: its request reads, and later it ends.
+
+        The responses of the requests in `lost` do not reach the browser.
+        """
         cookie, running, ended = self.cookie, {}, list[Request]()
         for number in order:
             if number not in running:
@@ -130,7 +161,8 @@ class Browser:
                 continue
             request, finish, ended_before = running[number]
             request.answer, request.missed = await finish(), ended[ended_before:]
-            self.receive(request.answer)
+            if number not in lost:
+                self.receive(request.answer)
             ended.append(request)
         return ended
 
@@ -153,20 +185,67 @@ def _triples(count: int) -> Iterator[tuple[list[str], list[int]]]:
             yield names, random.sample([0, 1, 2] * 2, 6)
 
 
-async def check_model(site: Site, user: str | None) -> None:
+async def _browser_with(site: Site, fields: Fields) -> Browser:
+    browser = Browser(site)
+    await browser.get([["set", name, value] for name, value in fields.items()])
+    return browser
+
+
+async def check_model(site: Site, user: Fields | None) -> None:
     """Overlap all pairs and random triples of requests, in a session with this user."""
     before = VISITOR | ({"user": user} if user else {})
     failures = []
     for names, order in [*_pairs(), *_triples(100)]:
         if user is None and not LOGINS.keys() & names:
             continue  # A visitor differs from a user only beside a login.
-        browser = Browser(site)
-        await browser.get([["set", name, value] for name, value in before.items()])
+        browser = await _browser_with(site, before)
         requests = await browser.overlap(names, order)
         after = await browser.get([])
-        if faults := list(_faults(site, before, requests, after)):
+        if faults := list(_faults(site, _flat(before), requests, _flat(after))):
             failures.append(f"{faults}: {names} in the order {order} left {after}")
     assert not failures, "\n".join(failures)
+
+
+async def check_lost_responses(site: Site, user: Fields | None) -> None:
+    """Lose the response of each request that can change the cookie, alone and beside others."""
+    before = VISITOR | ({"user": user} if user else {})
+    special = [name for name in VIEWS if name not in ORDINARY]
+    rounds = [([name], [0, 0], {0}) for name in special]
+    rounds += [
+        ([name] * 2, order, {0}) for name in special for order in ([0, 1, 0, 1], [0, 0, 1, 1])
+    ]
+    random = Random(2)
+    for _ in range(40):
+        names = [*random.choices(special, k=2), random.choice([*ORDINARY])]
+        rounds.append((names, random.sample([0, 1, 2] * 2, 6), {0, random.randrange(3)}))
+    for names, order, lost in rounds:
+        story = f"{names} in the order {order}, without the responses {lost}"
+        browser = await _browser_with(site, before)
+        await browser.overlap(names, order, lost)
+        after = await browser.get([["set", "csrf", "new"]])  # The next page has a form.
+        if (last := _user_in(after)) is not None:
+            assert all(after.get(name, last) == last for name in RIGHTS), story
+            assert LOGINS.keys() & names or not LOGOUTS.keys() & names, story
+        assert (await browser.get(VIEWS["login"])).get("csrf") == "new", story
+        assert _user_in(await browser.get([])) == "bob", story
+
+
+async def check_repeated_logins(site: Site) -> None:
+    """Send a login twice at once. Each waits before or after its first step. One may be lost."""
+    for (name, steps), is_logged_in in product(LOGINS.items(), [False, True]):
+        user, places = _user_in(Request(name).own), (0, 1)
+        for *pauses, first, is_lost in product(places, places, [0, 1], [False, True]):
+            browser = await _browser_with(site, VISITOR)
+            if is_logged_in:
+                await browser.get(steps)
+            views = [[*steps[:place], ["pause"], *steps[place:]] for place in pauses]
+            ends = [(await site.begin(browser.cookie, view))[1] for view in views]
+            answers = [await ends[first](), await ends[1 - first]()]
+            for answer in answers[is_lost:]:
+                browser.receive(answer)
+            story = f"{views}, {is_logged_in=}, {first=}, {is_lost=}"
+            assert [answer.status for answer in answers] == [200, 200], story
+            assert _user_in(await browser.get([])) == user, story
 
 
 def _faults(site: Site, before: Fields, requests: list[Request], after: Fields) -> Iterator[str]:
@@ -183,17 +262,24 @@ def _faults(site: Site, before: Fields, requests: list[Request], after: Fields) 
     statuses = {200, 400} if any([call] in steps for call in ("renew", "clear", "end")) else {200}
     if any(one.answer.status not in statuses for one in requests):
         yield "error"
+    for one in requests:
+        is_new_visitor = not one.seen and one.name in ORDINARY
+        if is_new_visitor and bool(one.answer.set_cookie) != bool(one.changes):
+            yield "wrong answer to an ended cookie"
+    last = requests[-1]
+    if not last.seen and last.own and after != _flat(last.own):
+        yield "lost change of a new visitor"
     first, second, *others = requests
-    is_overtaken = second.missed and first.changes.keys() & LOGIN_FIELDS
+    is_overtaken = second.missed and first.changes.keys() & {"user", "verified"}
     if is_overtaken and second.name in ORDINARY and second.changes and not others:
         if second.answer.set_cookie and not site.repeats_cookie:
             yield "cookie of an overtaken request"
-        if after != first.own:
+        if after != _flat(first.own):
             yield "change of an overtaken request"
 
 
 def _expected_fields(site: Site, before: Fields, requests: list[Request]) -> Fields:
-    """All changes apply in order, unless a user leaves or a login comes first."""
+    """All changes apply in order, unless a user leaves or a login comes first. Removals win."""
     *earlier, last = requests
     leaves = last.name in LOGINS and "user" in before
     clears = any(step in (["clear"], ["end"]) for step in VIEWS[last.name])
@@ -202,14 +288,21 @@ def _expected_fields(site: Site, before: Fields, requests: list[Request]) -> Fie
         return {}
     expected = dict(before)
     for request in requests:
-        expected |= request.changes
+        for name, value in request.changes.items():
+            is_removed = name in _flat(request.seen) and expected[name] is ...
+            expected[name] = ... if is_removed else value
+    if expected.get("user") is ...:
+        return {name: value for name, value in expected.items() if not name.startswith("user.")}
     return expected
 
 
 def _allowed_users(before: Fields, requests: list[Request]) -> set[str | None]:
     users = {before.get("user")}
     for request in requests:
-        seen, own = request.seen.get("user"), request.own.get("user")
+        seen, own = _user_in(request.seen), _user_in(request.own)
+        is_new_session = not request.seen or ["clear"] in VIEWS[request.name]
+        if is_new_session and own is None and (request.own or ["renew"] in VIEWS[request.name]):
+            users |= {None}  # It stores something, so its cookie replaces that of a login.
         if request.name in LOGINS and own == seen:
             continue  # It has changed no user, so it is an ordinary request.
         if request.name in LOGINS:

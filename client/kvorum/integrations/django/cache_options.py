@@ -14,7 +14,7 @@ type Location = str | os.PathLike[str] | Sequence[str]
 _OPTIONS: Final = (
     *("call_timeout", "consistency", "history", "ignore_errors", "login_fields", "max_size"),
     *("near_cache", "prefix", "serializer", "session_consistency", "store_namespace", "tls"),
-    "token",
+    *("token", "user_field"),
 )
 
 CULLING: Final = ("MAX_ENTRIES", "CULL_FREQUENCY")

@@ -9,15 +9,16 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import replace
+from functools import partial
 from json import dumps
 from typing import Any, Self
 
 from kvorum.errors import InvalidArgument, QuotaExceeded
-from kvorum.integrations._session_merge import LoginFields, is_set
+from kvorum.integrations._session_merge import LoginFields
 from kvorum.integrations.starlette._request_session import RequestSession, _Cookie
 from kvorum.patterns import Session, SessionStore
 from kvorum.patterns.sessions import Fields
-from kvorum.patterns.sessions.data import check_data, user_in
+from kvorum.patterns.sessions.data import check_data, is_set, login_value, user_in
 from kvorum.patterns.sessions.sessions import AFTER_DESTROY_ALL
 from kvorum.patterns.shared.arguments import Id, check_id
 
@@ -162,8 +163,8 @@ class DictSession(RequestSession):
     async def save(self) -> None:
         """Store the changes of the dict."""
         changed, removed = self.fields.changes()
-        name, assigned, token = self._logins.user, self.fields.assigned(), self._token
-        if self.fields.is_cleared and token is not None:
+        name, assigned = self._logins.user, self.fields.assigned()
+        if self.fields.is_cleared and self._token is not None:
             is_remembered = self._is_remembered or self._session is None
             await super().logout()
             self._is_remembered = is_remembered
@@ -173,8 +174,9 @@ class DictSession(RequestSession):
             self._session, changed = None, assigned | changed
         if not (changed or removed):
             return
-        if name is not None and is_set(changed.get(name)):
-            check_id(f"the field {name!r} of the session", changed[name])
+        if name is not None and (user := login_value(changed, name)) is not None:
+            self._logins.check_user(changed)
+            check_id(f"the field {name!r} of the session", user)
 
         seen = dict(self.data)
         own = _with_changes(seen, changed, removed)
@@ -182,30 +184,21 @@ class DictSession(RequestSession):
         if self._session is not None and self._token is not None:
             if await self._save_existing(self._token, seen, changed, removed):
                 return
-            if (
-                is_login
-            ):  # The fields of a user whose session has ended do not pass to the next one.
+            if is_login:
+                # The fields of a user whose session has ended do not pass to the next one.
                 changed = assigned | changed if self._has_login() else own
             elif self._logins.logs_out(seen, own):
                 await super().logout()
                 return
             else:
                 self._cookie = _Cookie.LEAVE
-        if is_login or (changed and not await self._has_newer_cookie()):
-            # With `replaces`, a request that still has the token from before `clear` ends nothing.
-            await self._create(changed, token if is_login and self.fields.is_cleared else None)
+        if is_login or (changed and self._cookie is not _Cookie.LEAVE):
+            await self._create(changed)
 
-    async def _has_newer_cookie(self) -> bool:
-        if self._cookie is _Cookie.LEAVE:
-            return True
-        return self._token is not None and await self._store.is_retired(self._token)
-
-    async def _create(self, data: dict[str, Any], replaces: str | None) -> None:
+    async def _create(self, data: dict[str, Any]) -> None:
         user = user_in(data, self._logins.user)
         with self._guard():
-            self._token, self._session = await self._store.create(
-                user, data=data, replaces=replaces
-            )
+            self._token, self._session = await self._store.create(user, data=data)
         self._cookie = _Cookie.SET
 
     async def _save_existing(
@@ -213,7 +206,8 @@ class DictSession(RequestSession):
     ) -> bool:
         """Return False if the session has ended, or if another request has changed its login."""
         if not self._logins.differ(seen, _with_changes(seen, changed, removed)):
-            updated = await self._store.update(token, changed, self._session, remove=removed)
+            fields = partial(self._rebase, changed, seen) if changed else None
+            updated = await self._store.update(token, fields, self._session, remove=removed)
             self._session = updated or self._session
             return updated is not None
         try:
@@ -226,6 +220,11 @@ class DictSession(RequestSession):
             ):
                 await self._change_login(emptied, removed)
             raise
+
+    def _rebase(
+        self, changed: dict[str, Any], seen: dict[str, Any], stored: dict[str, Any]
+    ) -> dict[str, Any]:
+        return changed if stored == seen else self._logins.rebase(changed, seen, stored)
 
     async def _change_login(self, changed: dict[str, Any], removed: set[str]) -> bool:
         """Store the changes with a new token. Return whether they were stored."""

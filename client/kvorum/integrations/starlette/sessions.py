@@ -49,11 +49,12 @@ class SessionMiddleware:
     store is unavailable then, the response has the status 503. `clear()` ends the session. A
     later change raises `InvalidArgument`.
 
-    The dict needs `user_field`, the name of the field that holds the user, as text or an integer.
-    It gives the session its `user`, so `of_user` and `destroy_all` find the login. `login_fields`
-    names all further fields that give rights. If no field holds the user, pass `user_field=False`
-    with `login_fields`, which may be empty. A change of a named field replaces the token. A request
-    with the earlier token then stores nothing and sets no cookie, unless it logs in or out.
+    The dict needs `user_field`, the name of the field that holds the user: text, an integer, or a
+    dict with an ID. It gives the session its `user`, so `of_user` and `destroy_all` find the login.
+    `login_fields` names all further fields that give rights. If no field holds the user, pass
+    `user_field=False` with `login_fields`, which may be empty. A change of a named field replaces
+    the token. A running request with the earlier token then stores nothing and sets no cookie,
+    unless it logs in or out.
 
     A response that sets the cookie is private, whatever `Cache-Control` the application has set.
 

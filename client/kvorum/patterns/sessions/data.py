@@ -14,6 +14,9 @@ MAX_SESSION_BYTES: Final = 256 * limits.KIB
 Fields = Mapping[str, Any] | Callable[[dict[str, Any]], Mapping[str, Any]]
 """Fields to set, or a function that gets the current data and returns the fields to set."""
 
+ID_MEMBERS: Final = ("id", "_id", "sub")
+"""The members that identify an object: as in most tables, in MongoDB, and in OpenID Connect."""
+
 
 def check_data(data: Mapping[str, Any]) -> dict[str, Any]:
     check_type("the data of a session", data, Mapping, "a mapping")
@@ -46,9 +49,27 @@ def encode_data(data: dict[str, Any]) -> bytes:
     return encoded
 
 
+def is_set(value: object) -> bool:
+    """Whether this value of a login field can give rights."""
+    return not (value is None or value is False or (isinstance(value, str) and not value))
+
+
+def login_value(data: Mapping[Any, Any], field: str) -> Any:
+    """The value of a login field, or None if it is not set. An object counts by its ID."""
+    value: Any = data
+    for part in [field] if field in data else field.split("."):
+        if (value := value.get(part) if isinstance(value, Mapping) else None) is None:
+            return None
+    if isinstance(value, dict):
+        return next((value[name] for name in ID_MEMBERS if is_set(value.get(name))), value or None)
+    return value if is_set(value) else None
+
+
 def user_in(data: Mapping[str, Any], field: str | None) -> str | None:
     """The user as text. None if the field is missing, or if its value cannot name a user."""
+    if not field or (value := login_value(data, field)) is None:
+        return None
     try:
-        return (check_id("the user", data[field]) or None) if field and field in data else None
+        return check_id("the user", value)
     except InvalidArgument:
         return None

@@ -4,7 +4,7 @@
     NAME:ID:end          expires at the maximum age, if the session has one
     NAME:ID:life:HASH    {"user", "idle_ms", "ends", "created_ms"}: expires after the idle time
     NAME:ID:refreshed    expires a tenth of the idle time after each refresh
-    NAME:retired:HASH    expires RETIRED_SECONDS after the token was replaced; false after a login
+    NAME:retired:HASH    expires RETIRED_SECONDS after the token was replaced; false after `create`
     NAME:retired:ID      the same, after `destroy_all` has ended the session and kept another one
     index NAME.user      USER:ID, of the life record
 
@@ -368,10 +368,9 @@ class SessionStore:
         return await self.destroy(token, timeout=deadline.left())
 
     async def is_retired(self, token: str, *, timeout: float | None = None) -> bool:
-        """Whether a login, a log-out or a rotation has replaced the token in the last minute.
+        """Whether `create`, `rotate` or `destroy` has retired the token in the last minute.
 
-        A request with such a token was sent before that. Its response must not set a cookie,
-        because this would replace the newer one.
+        The browser may then have a newer cookie, which the response should not delete.
         """
         key = self._retired(Token.parse(token).hash)
         return await self._kv.get(key, type="bytes", timeout=timeout) is not None
@@ -521,7 +520,8 @@ class SessionStore:
             atomic = self._if_unchanged(old, found).delete(self._life(old))
             atomic.put(self._data(new.id), encoded, ttl=found.idle, type="bytes")
             self._put_life(atomic, new, life)
-            self._retire(atomic, old.hash, by_login=is_login)
+            if not is_login:
+                self._retire(atomic, old.hash)
             if only_removes:
                 atomic.use_headroom()
             if (await atomic.otherwise().commit(timeout=deadline.left())).succeeded:
@@ -546,16 +546,16 @@ class SessionStore:
             await deadline.back_off()
         return None
 
-    async def _end_rotated(self, token: str, *, after_login: bool) -> bool:
+    async def _end_rotated(self, token: str, *, is_verified: bool) -> bool:
         """End the session whose token a rotation has replaced in the last minute.
 
-        Return False and end nothing if a login has replaced it, unless `after_login` is set.
+        Return whether there was one. With `is_verified`, the caller has just read the session with
+        this token, so the session ends whatever has replaced the token.
         """
         parsed = Token.parse(token)
-        if (retired := await self._kv.get(self._retired(parsed.hash), type="json")) is not None:
-            if not (retired.value or after_login):
-                return False
-            await self._kv.delete_range(self._prefix(parsed.id))
+        if not (is_verified or await self._kv.get_value(self._retired(parsed.hash), type="json")):
+            return False
+        await self._kv.delete_range(self._prefix(parsed.id))
         return True
 
     async def _end_all(

@@ -170,10 +170,9 @@ class SessionStore:
         )
 
     def is_retired(self, token: str, *, timeout: float | None = None) -> bool:
-        """Whether a login, a log-out or a rotation has replaced the token in the last minute.
+        """Whether `create`, `rotate` or `destroy` has retired the token in the last minute.
 
-        A request with such a token was sent before that. Its response must not set a cookie,
-        because this would replace the newer one.
+        The browser may then have a newer cookie, which the response should not delete.
         """
         return self._kv.run(
             lambda _: self._inner.is_retired(token, timeout=timeout), start_here=True

@@ -7,6 +7,22 @@ import type { ServerResponse } from "node:http";
 /** Sends the response. It is called once, and synchronously runs the `end` of express-session. */
 type Release = () => void;
 
+/** Answers with the status 500 if `problemOf` returns a message when the application ends it. */
+export function guardResponse(response: ServerResponse, problemOf: () => string | undefined): void {
+  const end = response.end;
+  response.end = ((...given: Parameters<typeof end>) => {
+    const problem = problemOf();
+    if (problem === undefined) return end.apply(response, given);
+    process.emitWarning(problem);
+    if (response.headersSent) return response.destroy();
+    for (const name of response.getHeaderNames()) response.removeHeader(name);
+    Object.assign(response, { statusCode: 500, statusMessage: "" });
+    response.setHeader("Content-Type", "text/plain");
+    response.setHeader("Content-Length", Buffer.byteLength(problem));
+    return end.call(response, problem, "utf8");
+  }) as typeof end;
+}
+
 /**
  * Calls `hold` when the application ends a response. Meanwhile, the response counts as sent, and
  * later changes of its status and headers have no effect.

@@ -4,22 +4,23 @@
 // remembers what each request has loaded, and saves only if the record is still the same. Otherwise
 // it merges the changes (session-merge.ts). It saves before the headers are sent, so that a request
 // which may not store its session sets no cookie either (held-response.ts).
-// successors.ts does the same for requests whose ID another one has replaced.
+// successors.ts lets a logout end the IDs that have just replaced its own. A request that arrives
+// with an ended ID is a new visitor.
 //
 // With `userField`, a login also has the records of a SessionStore, without data or a token. The
 // metadata of its own record then names the user, and the login ends when those are deleted.
 import type { ServerResponse } from "node:http";
 import { isDeepStrictEqual } from "node:util";
 import { expecting, type OptionsOf, options } from "../../base/arguments.js";
-import { positive, text, wrongType } from "../../base/arguments.js";
+import { positive, wrongType } from "../../base/arguments.js";
 import { checkClient, type Kvorum } from "../../calls/client.js";
 import { below, checkName, sha256, toJson, utf8 } from "../../base/encoding.js";
 import { hasReason } from "../../base/errors.js";
 import { Check_Comparison } from "../../generated/kvorumpb/v1/command.js";
-import { holdResponse } from "./held-response.js";
+import { guardResponse, holdResponse } from "./held-response.js";
 import { entriesOf } from "../../patterns/sessions.js";
 import { inTurn } from "../../patterns/shared/turns.js";
-import { type Fields, LoginFields, valueAt } from "./session-merge.js";
+import { changesOf, type Fields, ID_MEMBERS, LoginFields, valueAt } from "./session-merge.js";
 import { Successors } from "./successors.js";
 
 type Cookie = { originalMaxAge?: number | false | null; expires?: Date | string | false | null };
@@ -29,6 +30,8 @@ type Request = {
   sessionID?: string;
   sessionStore?: object;
   res?: ServerResponse;
+  /** Passport adds this method. */
+  logIn?: unknown;
 };
 /** A request with a cookie. */
 type Visit = {
@@ -36,8 +39,12 @@ type Visit = {
   /** The session of the cookie, and what it was at first. Undefined if it had ended. */
   session?: Session;
   seen?: Seen;
-  /** What `destroy` or `regenerate` has found. "missing" includes a logout in another request. */
-  destroyed?: "ended" | "missing" | "spared";
+  regenerates?: boolean;
+  /**
+   * What `destroy` or `regenerate` has found. "shared" means that the `regenerate` of another
+   * request has come first. "missing" includes a logout in another request.
+   */
+  destroyed?: "ended" | "shared" | "missing" | "spared";
   /** Its deletion. Many programs do not wait for `destroy`. */
   ending?: Promise<void>;
   /** The save that the end of the response has begun. */
@@ -48,14 +55,25 @@ type Callback = (error: unknown, session?: Session) => void;
 /** A session as a request has seen it. `user` is empty if it has no records in the SessionStore. */
 type Seen = { id: string; value: Buffer; revision: bigint; user: string };
 
+const NEEDS_USER_FIELD =
+  "the sessions of Express need the field that holds the user, or a slow request could pass a right " +
+  'to the next user: write expressStore(session, kv, { userField: "userId" }) with the name of your ' +
+  "field. If nobody logs in, pass userField: false. Behind the middleware of Passport, no option is needed";
+
 const STORE = options({
   /** The beginning of the keys is `expiring:NAME:`. The default is "sessions". */
   name: checkName,
   /** How long an unused session lasts if its cookie has no `maxAge`. The default is one day. */
   ttlMs: positive,
-  /** The field with the user's ID, such as "passport.user". It lets `destroyAll` end the logins. */
-  userField: text,
-  /** The fields that give rights. They replace the default: "passport.user" and usual names. */
+  /**
+   * The field that holds the user, as an ID or an object with an ID, or false if nobody logs in.
+   * Only Passport needs no option. A name also lets `destroyAll` end the logins.
+   */
+  userField: expecting<string | false>(
+    "the name of a field, or false",
+    (name) => name === false || (typeof name === "string" && name),
+  ),
+  /** All further fields that give rights. */
   loginFields: expecting<readonly string[]>(
     "an array with the names of fields",
     (names) => Array.isArray(names) && names.every((name) => typeof name === "string"),
@@ -116,21 +134,24 @@ class Sessions {
   /** New sessions that replace a cookie, until they are saved with a user. */
   readonly replacing = new WeakMap<Session, Visit>();
   private readonly successors: Successors;
-  private readonly options: Required<Omit<ExpressStoreOptions, "loginFields">>;
+  private readonly options: {
+    name: string;
+    ttlMs: number;
+    userField: string;
+    sessionStore: string;
+  };
   private readonly logins: LoginFields;
+  /** The application has given `userField`, or a request has shown that it uses Passport. */
+  private knowsUser: boolean;
 
   constructor(
     private readonly kv: Kvorum,
     given: ExpressStoreOptions,
   ) {
-    const {
-      name = "sessions",
-      ttlMs = 86_400_000,
-      userField = "",
-      sessionStore = "session",
-    } = given;
-    this.options = { name, ttlMs, userField, sessionStore };
-    this.logins = new LoginFields(given.loginFields, userField);
+    const { name = "sessions", ttlMs = 86_400_000, userField, sessionStore = "session" } = given;
+    this.options = { name, ttlMs, userField: userField || "", sessionStore };
+    this.logins = new LoginFields(given.loginFields, userField ?? "passport.user");
+    this.knowsUser = userField !== undefined;
     this.successors = new Successors(kv, name);
     if (userField) for (const one of [name, sessionStore]) kv.checkPattern(one);
   }
@@ -138,21 +159,49 @@ class Sessions {
   /** Holds the response of a request that has a cookie. Only the first call has an effect. */
   follow(request: Request, generate: Generate): Visit | undefined {
     if (this.visits.has(request)) return this.visits.get(request);
-    const { sessionID: id, session, sessionStore: store, res: response } = request;
+    const { sessionID: id, session, res: response } = request;
     const visit: Visit | undefined =
       id && response ? { id, session, seen: session && this.seen.get(session) } : undefined;
     this.visits.set(request, visit);
-    if (!visit) return undefined;
+    if (visit) this.hold(request, visit, generate);
+    // express-session reports the error of a save only after it has sent the status 200.
+    if (response && !this.knowsUser) guardResponse(response, () => this.refusalOf(request));
+    return visit;
+  }
+
+  private refusalOf(request: Request): string | undefined {
+    if (!request.session || !this.lacksUserField(request.session)) return undefined;
+    request.sessionID = undefined; // express-session then neither saves it nor sets its cookie.
+    return NEEDS_USER_FIELD;
+  }
+
+  /** A request that stores nothing passes, because it may not have reached Passport's middleware. */
+  private lacksUserField(session: Session): boolean {
+    const request = session.req as Request | undefined;
+    this.knowsUser ||= !!(session.passport || request?.logIn);
+    return !this.knowsUser && !!request && hasChanges(this.seen.get(session), session);
+  }
+
+  private hold(request: Request, visit: Visit, generate: Generate): void {
+    const store: any = request.sessionStore;
     // The store cannot tell who calls `destroy`, so this request gets its own method.
-    request.sessionStore = Object.assign(Object.create(store!), {
+    request.sessionStore = Object.assign(Object.create(store), {
+      regenerate(...given: unknown[]) {
+        visit.regenerates = true;
+        store.regenerate.apply(this, given);
+      },
       destroy: (id: string, done?: Callback) => {
-        if (id !== visit.id) return (store as any).destroy(id, done);
+        if (id !== visit.id) {
+          // A request with an ended cookie has got another ID, but its logout concerns the cookie.
+          if (!visit.seen && id === request.sessionID) visit.destroyed ??= "missing";
+          return store.destroy(id, done);
+        }
         // Unlike `regenerate`, `destroy` has removed the session from the request.
         visit.ending = this.end(visit, !request.session && this.hadUser(visit));
         answer(visit.ending, done);
       },
     });
-    holdResponse(response!, async (release) => {
+    holdResponse(request.res!, async (release) => {
       const ended = request.session;
       // After an error, the cookie may be that of a login, so it stays too.
       const maySetCookie = await this.finish(request, visit, generate).catch(warnOfError);
@@ -166,7 +215,6 @@ class Sessions {
       request.sessionID = sessionID;
       if (session) this.lastSave.delete(session);
     });
-    return visit;
   }
 
   async get(id: string): Promise<Session | undefined> {
@@ -182,6 +230,7 @@ class Sessions {
   }
 
   async set(id: string, session: Session): Promise<void> {
+    if (this.lacksUserField(session)) throw new TypeError(NEEDS_USER_FIELD);
     await (this.lastSave.get(session) ?? this.saveInOrder(id, session));
   }
 
@@ -236,20 +285,25 @@ class Sessions {
     // The request may have saved the session, and need not have waited for that.
     await Promise.allSettled([visit.session && this.saving.get(visit.session)]);
     const last = visit.session && this.seen.get(visit.session);
-    for (let found = last; found; found = await this.read(visit.id)) {
+    const mayMove = !!(visit.regenerates && last && this.logins.hasUser(decode(last.value)));
+    // Only a session that still exists may be announced, so such a request reads it again.
+    let found = mayMove ? await this.read(visit.id) : last;
+    for (; found; found = await this.read(visit.id)) {
       const stored = decode(found.value);
       const isOvertaken = !this.logins.keepsUser(decode(last!.value), stored);
       if (isOvertaken && !isLogout && this.logins.hasUser(stored)) {
         visit.destroyed ??= "spared";
         return;
       }
+      if (mayMove && !isOvertaken) await this.successors.announce(visit.id).catch(ignoreFullStore);
       const checks = [{ key: keys[0], revision: found.revision }];
       if ((await this.kv.txn({ checks, operations })).succeeded) {
         visit.destroyed ??= isOvertaken ? "missing" : "ended";
         return;
       }
     }
-    visit.destroyed ??= "missing";
+    const isShared = mayMove && (await this.successors.isAnnounced(visit.id));
+    visit.destroyed ??= isShared ? "shared" : "missing";
   }
 
   /** Saves the session before the headers are sent. Returns whether they may set the cookie. */
@@ -265,24 +319,26 @@ class Sessions {
         Object.assign(request.session!, session);
         return true;
       }
-      if (!hasUser && this.hadUser(visit)) await this.endSuccessor(visit.id);
+      if (!hasUser && this.hadUser(visit)) await this.endSuccessors(visit.id);
       return false;
     }
     await Promise.allSettled([visit.ending]);
-    if (visit.destroyed === "spared") {
-      if (this.hadUser(visit)) await this.destroy(visit.id); // A logout always applies.
-      return this.hadUser(visit);
+    if (!visit.destroyed) return true;
+    if (this.hadUser(visit)) {
+      if (visit.destroyed === "spared") await this.destroy(visit.id); // A logout always applies.
+      await this.endSuccessors(visit.id);
+      return true;
     }
-    if (visit.destroyed === "missing")
-      return (await this.endSuccessor(visit.id)) || this.hadUser(visit);
-    return !!visit.seen || !(await this.successors.get(visit.id));
+    if (visit.destroyed === "ended") return true;
+    if (visit.destroyed === "missing") await this.endSuccessors(visit.id);
+    // The browser may have the cookie of a login, which only a request that stores something replaces.
+    return !!session && hasChanges(visit.seen, session);
   }
 
-  /** Applies a logout whose ID had ended. Returns false if a login has replaced that ID. */
-  private async endSuccessor(id: string): Promise<boolean> {
-    const successor = await this.successors.add(id, false);
-    if (typeof successor === "string") await this.destroy(successor);
-    return successor !== true;
+  /** The user of this ID has left: ends the IDs that have replaced it, and allows no further one. */
+  private async endSuccessors(id: string): Promise<void> {
+    const added = await this.successors.add(id, false).catch(ignoreFullStore);
+    await Promise.all(added?.earlier.map((one) => this.destroy(one)) ?? []);
   }
 
   private hadUser({ seen }: Visit): boolean {
@@ -322,10 +378,9 @@ class Sessions {
     const known = this.seen.get(session);
     const [own, seen] = [decode(value), known?.id === id ? known : undefined];
     try {
-      const [written, isValid] = await Promise.all([
-        this.write(id, own, seen),
-        this.noteSuccessor(id, session, own),
-      ]);
+      const written = await this.write(id, own, seen);
+      // A logout that finds the ID must find its session too, so the session is written first.
+      const isValid = await this.noteSuccessor(id, session, own);
       // The session object of a request has an `id`, and can be saved again.
       if (written && (seen || session.id === id)) this.seen.set(session, written);
       if (!isValid) await this.destroy(id);
@@ -353,16 +408,17 @@ class Sessions {
     const visit = this.replacing.get(session);
     if (!visit || !this.logins.hasUser(own)) return true;
     this.replacing.delete(session);
-    if (!visit.seen || !this.logins.keepsUser(decode(visit.seen.value), own)) {
-      await this.successors.noteLogin(visit.id);
+    if (!this.hadUser(visit) || id === visit.id) return true;
+    if (!this.logins.keepsUser(decode(visit.seen!.value), own)) {
+      // A spared ID still has a session, which may get further IDs.
+      if (visit.destroyed !== "spared") await this.endSuccessors(visit.id);
       return true;
     }
-    const isMissing = visit.destroyed === "missing" || visit.destroyed === "spared";
-    const earlier = await (isMissing
-      ? this.successors.get(visit.id)
-      : this.successors.add(visit.id, id));
-    if (earlier === undefined) return !isMissing;
-    return typeof earlier === "string" && !!(await this.read(earlier));
+    if (visit.destroyed === "missing" || visit.destroyed === "spared") return false;
+    const { earlier, hasLeft } = await this.successors.add(visit.id, id);
+    if (hasLeft) return false;
+    if (visit.destroyed !== "shared" || !earlier.length) return true;
+    return (await Promise.all(earlier.map((one) => this.read(one)))).some(Boolean);
   }
 
   /** Returns false if the rule lets the request store nothing. */
@@ -423,7 +479,11 @@ class Sessions {
     const user = userField ? valueAt(session, userField) : undefined;
     if (typeof user === "string" || Number.isSafeInteger(user)) return `${user}`;
     if (user === undefined) return "";
-    throw wrongType(`text or an integer in the userField "${userField}" of the session`, user);
+    throw wrongType(
+      `text or an integer in the userField "${userField}" of the session, or an object with one of ` +
+        `the members ${ID_MEMBERS.join(", ")} (name any other one as in "${userField}.email")`,
+      user,
+    );
   }
 
   /**
@@ -455,6 +515,15 @@ function fieldsOf({ cookie: _, ...fields }: Session): Fields {
 /** The session without the time of its cookie, which `get` takes from the expiry of the record. */
 function contentOf({ cookie, ...fields }: Session): string {
   return JSON.stringify([{ ...cookie, expires: !!cookie?.expires }, fields]);
+}
+
+function hasChanges(seen: Seen | undefined, session: Session): boolean {
+  const changed = changesOf(seen ? decode(seen.value) : {}, fieldsOf(decode(encode(session))));
+  return Object.keys(changed).length > 0;
+}
+
+function ignoreFullStore(error: unknown): undefined {
+  if (!isFull(error)) throw error;
 }
 
 function isFull(error: unknown): boolean {

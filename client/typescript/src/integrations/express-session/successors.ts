@@ -1,15 +1,15 @@
-// Remembers for a minute what has become of the ID of an Express session, because requests with this
-// ID may still be running. The record `expiring:NAME:replaced:HASH` has one of these JSON values:
+// Remembers for a minute which IDs continue the session of a user of Express. A logout with the old
+// ID may still be running, and must end them too. HASH is that of the old ID:
 //
-//     an ID   of the same user's session, which a logout with the old ID ends
-//     true    a login has replaced the ID. The old ID has no power over the new session
-//     false   a logout has arrived with the old ID, so the session gets no further ID
+//     expiring:NAME:replacing:HASH   `regenerate` is about to delete the session
+//     expiring:NAME:replaced:HASH    the next ID of this session, or false if the user has left
+//
+// The second kind forms a chain, to whose end each request appends. So a replacement and a logout
+// always notice each other, also if several requests replace one ID at the same time.
 import { positive } from "../../base/arguments.js";
 import type { Kvorum } from "../../calls/client.js";
 import { fromJson, sha256, toJson, utf8 } from "../../base/encoding.js";
 import { RETIRED_MS } from "../../patterns/sessions.js";
-
-type Successor = string | boolean;
 
 export class Successors {
   constructor(
@@ -17,30 +17,43 @@ export class Successors {
     private readonly name: string,
   ) {}
 
-  async get(old: string): Promise<Successor | undefined> {
-    const record = await this.kv.get(this.keyOf(old));
-    return record && fromJson<Successor>(record.value);
-  }
-
-  async noteLogin(old: string): Promise<void> {
-    await this.kv.txn({ operations: [this.put(old, true)] });
-  }
-
-  /** Stores the value if it is the first one. Otherwise, returns the earlier one. */
-  async add(old: string, value: Successor): Promise<Successor | undefined> {
-    const checks = [{ key: this.keyOf(old), exists: false }];
-    const added = await this.kv.txn(
-      { checks, operations: [this.put(old, value)] },
-      { useHeadroom: value === false },
+  /** Without this record, a second `regenerate` could not tell a double click from a logout. */
+  async announce(old: string): Promise<void> {
+    await this.kv.txn(
+      { operations: [put(this.keyOf("replacing", old), true)] },
+      { useHeadroom: true },
     );
-    return added.succeeded ? undefined : this.get(old);
   }
 
-  private put(old: string, value: Successor) {
-    return { put: { key: this.keyOf(old), value: toJson(value), ttlMs: positive(RETIRED_MS) } };
+  /** Whether another request has begun to replace the ID, or has done so. */
+  async isAnnounced(old: string): Promise<boolean> {
+    const keys = [this.keyOf("replacing", old), this.keyOf("replaced", old)];
+    return (await Promise.all(keys.map((key) => this.kv.get(key)))).some(Boolean);
   }
 
-  private keyOf(old: string): Buffer {
-    return utf8(`expiring:${this.name}:replaced:${sha256(old).toString("hex")}`);
+  /** Appends an ID, or false for a logout. Returns the earlier IDs, and whether the user has left. */
+  async add(old: string, next: string | false): Promise<{ earlier: string[]; hasLeft: boolean }> {
+    const chain = [old];
+    // The option `genid` of express-session may repeat an ID, which must not close the chain.
+    while (!next || !chain.includes(next)) {
+      const key = this.keyOf("replaced", chain.at(-1)!);
+      const adding = { checks: [{ key, exists: false }], operations: [put(key, next)] };
+      if ((await this.kv.txn(adding, { useHeadroom: !next })).succeeded) break;
+      const record = await this.kv.get(key);
+      if (!record) continue;
+      const id = fromJson<unknown>(record.value);
+      if (typeof id !== "string" || chain.includes(id))
+        return { earlier: chain.slice(1), hasLeft: true };
+      chain.push(id);
+    }
+    return { earlier: chain.slice(1), hasLeft: false };
   }
+
+  private keyOf(kind: "replacing" | "replaced", old: string): Buffer {
+    return utf8(`expiring:${this.name}:${kind}:${sha256(old).toString("hex")}`);
+  }
+}
+
+function put(key: Buffer, value: string | boolean) {
+  return { put: { key, value: toJson(value), ttlMs: positive(RETIRED_MS) } };
 }
