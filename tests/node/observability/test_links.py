@@ -126,5 +126,6 @@ async def test_watches_leave_a_damaged_follower_but_not_a_damaged_leader() -> No
             member.node.replica.group.state.mark_damaged(is_lasting=False)
             links.LinkMonitor(member.node, behind_seconds=60).check()
         follower = next(one for one in group.members.values() if one is not leader)
-        async with kvorum.open(f"kvorum://{follower.address}") as kv, kv.watch("key"):
+        # With `since`, the client makes no call, so the leader cannot invite the watch.
+        async with kvorum.open(f"kvorum://{follower.address}") as kv, kv.watch("key", since=0):
             assert (await admin.status(leader.address)).watches == 1
