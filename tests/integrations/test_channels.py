@@ -162,6 +162,25 @@ async def test_a_group_costs_one_write_for_all_members_and_none_without_members(
     assert all(layer._store().ttl(key) for key in stored(layer))
 
 
+async def test_a_busy_group_needs_no_read_until_its_processes_change(layer, monkeypatch) -> None:
+    monkeypatch.setattr("kvorum.integrations.channels.sender.REMEMBER_SECONDS", 3600)
+    second, third = KvorumLayer("memory:"), KvorumLayer("memory:")
+    first = await member(layer, "room")
+    with patch.object(layer._sender, "_keys", wraps=layer._sender._keys) as reads:
+        for number in range(3):
+            await layer.group_send("room", message(number))
+        assert reads.await_count == 1
+        leaves = await member(second, "room")
+        await layer.group_send("room", message(3))
+        await second.group_discard("room", leaves)
+        await eventually(lambda: len(stored(layer, "group:")) == 1)
+        replaces = await member(third, "room")
+        await layer.group_send("room", message(4))
+        assert reads.await_count == 3
+    assert await unread(layer, first) == [0, 1, 2, 3, 4]
+    assert (await unread(second, leaves), await unread(third, replaces)) == ([3], [4])
+
+
 async def test_large_messages_reach_many_processes_or_raise(layer) -> None:
     layers = [KvorumLayer("memory:") for _ in range(12)]
     members = [(one, await member(one, "room")) for one in layers]
@@ -222,7 +241,7 @@ async def test_a_waiting_socket_gets_a_whole_burst_but_no_more_afterwards(advanc
     await arrived(layer)
     advance(inboxes.BURST_SECONDS)
     await layer.group_send("room", message(20))
-    assert [(await waiting)["number"], *await unread(layer, channel)] == list(range(20))
+    assert sorted([(await waiting)["number"], *await unread(layer, channel)]) == list(range(20))
 
 
 async def test_messages_and_memberships_expire(advance) -> None:

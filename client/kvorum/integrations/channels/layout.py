@@ -9,6 +9,7 @@ The hash tag keeps all keys in one partition, so that one transaction reaches al
 names of groups and channels contain no colons.
 """
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple, Self
 
@@ -63,9 +64,11 @@ class Layout:
     def queue(self, channel: str) -> str:
         return f"{self.root}queue:{channel}:"
 
-    def process_in(self, key: str) -> str | None:
-        """Return the process of a mailbox or of a registration. None for other keys."""
-        last = key.rpartition(":")[2]
-        if key.startswith(self.mailbox("")):
-            return last
-        return last[1:] if last.startswith("!") else None
+    def processes_in(self, found: Iterable[str]) -> set[str]:
+        """Return the processes of those keys that are mailboxes or registrations."""
+        processes, mailboxes = set(), self.mailbox("")
+        for key in found:
+            last = key.rpartition(":")[2]
+            if last.startswith("!") or key.startswith(mailboxes):
+                processes.add(last.removeprefix("!"))
+        return processes
