@@ -32,6 +32,57 @@ PROGRAMS = {
         """,
         ["new old"],
     ),
+    "a query set of Django, also in an async view": (
+        """
+        import asyncio
+
+        import django
+        from django.conf import settings
+        from django.core.management import call_command
+
+        settings.configure(
+            DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db"}},
+            INSTALLED_APPS=["django.contrib.auth", "django.contrib.contenttypes"],
+        )
+        django.setup()
+        call_command("migrate", verbosity=0)
+        from django.contrib.auth.models import User
+
+        user = User.objects.create(username="ann")
+        user.groups.create(name="staff")
+        flags = FeatureFlags(kv)
+        flags.set("checkout", percentage=100, where={"groups": ["testers"]})
+        flags.set("reports", where={"groups": ["staff"]})
+
+        def view():
+            groups = user.groups.values_list("name", flat=True)
+            return flags.evaluate_all({"user_id": user.pk, "groups": groups})
+
+        async def async_view():
+            return view()  # Django refuses the query here.
+
+        print(view())
+        print(asyncio.run(async_view()))
+        """,
+        ["{'checkout': True, 'reports': True}", "{'checkout': True, 'reports': False}"],
+    ),
+    "the client of OpenFeature": (
+        """
+        from openfeature import api
+        from openfeature.evaluation_context import EvaluationContext
+
+        from kvorum.integrations.openfeature import KvorumProvider
+
+        flags = FeatureFlags(kv)
+        flags.set("reports", where={"roles": ["staff"]})
+        api.set_provider_and_wait(KvorumProvider(flags))
+        for roles in {"staff": "since May"}, {}:
+            context = EvaluationContext("ann", {"roles": roles.keys()})
+            print(api.get_client().get_boolean_value("reports", False, context))
+        api.shutdown()
+        """,
+        ["True", "False"],
+    ),
 }
 
 

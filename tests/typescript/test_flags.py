@@ -162,19 +162,41 @@ async def test_flags_keep_no_program_running(example: Path, node: SecuredNode) -
         assert await run(example, opening + program, KVORUM_TARGET=target) == "false\n"
 
 
-async def test_dropped_flags_end_their_watch(example: Path, node: SecuredNode) -> None:
-    async with both(example, node) as (kv, ts):
-        await ts("""(async () => {
-            (await import("node:v8")).setFlagsFromString("--expose-gc");
-            globalThis.gc = (await import("node:vm")).runInNewContext("gc");
-            const watch = kv.watchInBackground.bind(kv);
-            kv.watchInBackground = (options) => watch((globalThis.watched = options));
-            await FeatureFlags.open(kv);
-        })()""")
-        await until(ts, "(gc(), watched.signal.aborted)")
-        await FeatureFlags(kv).turn_on("sale")
+async def test_the_copy_lives_as_long_as_its_client(example: Path, node: SecuredNode) -> None:
+    program = """
+        const { FeatureFlags } = await import("./dist/index.js");
+        const { setTimeout: sleep } = await import("node:timers/promises");
+        (await import("node:v8")).setFlagsFromString("--expose-gc");
+        const gc = (await import("node:vm")).runInNewContext("gc");
+        const open = async (kv) => [new WeakRef(await FeatureFlags.open(kv)), kv.closing];
+        const kept = Kvorum.open(), [flags] = await open(kept);
+        const [, closing] = await open(Kvorum.open());
+        while (!closing.aborted) gc(), await sleep(10);
+        console.log(flags.deref() === await FeatureFlags.open(kept));
+    """
+    access = {"KVORUM_TLS_CA": str(node.certificates.tls().ca)}
+    access |= {"KVORUM_TARGET": node.address, "KVORUM_TOKEN": node.tokens["administrator"]}
+    assert await run(example, program, **access) == "true\n"
+
+
+async def test_a_value_fails_only_the_rule_that_cannot_compare_it(
+    example: Path, node: SecuredNode
+) -> None:
+    async with both(example, node) as (_, ts):
         await ts(OPEN)
-        assert await ts("[flags.isEnabled('sale'), watched.signal.aborted]") == [True, False]
+        await ts("flags.set('all', {percentage: 100, users: ['ann'], where: {groups: ['a', 7]}})")
+        await ts("flags.set('group', {where: {groups: ['a', 7]}})")
+        for groups, matches in {
+            "new Set('a')": True,
+            "Int32Array.of(7)": True,
+            "{*[Symbol.iterator]() { yield 'a'; }}": True,
+            "{[Symbol.iterator]() { throw new Error('not loaded'); }}": False,
+            "['a'].values()": False,
+            "new Map([['a', false]])": False,
+            "Buffer.of(7)": False,
+        }.items():
+            check = f"flags.isEnabled(name, {{uid: 1, groups: {groups}}})"
+            assert await ts(f"['all', 'group'].map((name) => {check})") == [True, matches], groups
 
 
 async def test_a_copy_is_loaded_again_if_its_history_is_gone(
@@ -185,8 +207,9 @@ async def test_a_copy_is_loaded_again_if_its_history_is_gone(
         await ts("setFlag(kv, 'z', {percentage: 100}, '{flag}')")
         await ts("""batchPut(kv, await kv.get('{flag}:z').then((flag) =>
             [...Array(1000).keys()].map((n) => [`{flag}:${n}`, flag])))""")
-        await ts("""void (kv.watchInBackground = function (options) {
-            delete this.watchInBackground;
+        await ts("void (globalThis.original = kv.watchInBackground)")
+        await ts("""void (kv.constructor.prototype.watchInBackground = function (options) {
+            kv.constructor.prototype.watchInBackground = original;
             const revisions = async function* () {
                 await new Promise((resolve) => (globalThis.resume = resolve));
                 yield* kv.watch(options).revisions();

@@ -131,6 +131,13 @@ class Connection:
         other.serve_threads(thread)
         return other, thread
 
+    async def borrowed(self) -> Connection:
+        """Return a connection for the event loop of the backend, which does not keep it open."""
+        resolver = await self.resolver()
+        other = Connection(self._opener, is_in_memory=self.is_in_memory, breakers=self.breakers)
+        other._resolver, other.generation, other.time = resolver, self.generation, self.time
+        return other
+
     @property
     def runs_in_this_loop(self) -> bool:
         """Whether the backend runs in the event loop of the caller, or is being opened there."""

@@ -10,7 +10,7 @@ from kvorum._calls.target import Cluster, Directory, Memory, parse_target, split
 from kvorum.codecs.annotations import types_at
 from kvorum.codecs.equality import differences, field_names
 from kvorum.toolkit._partitions import with_precondition
-from kvorum.toolkit._stores import location_of
+from kvorum.toolkit._stores import borrowed, location_of
 from kvorum.toolkit._without_loop import is_exclusive, read_without_loop, runs_in_this_loop
 
 __all__ = [
@@ -18,6 +18,7 @@ __all__ = [
     "Cluster",
     "Directory",
     "Memory",
+    "borrowed",
     "differences",
     "field_names",
     "gather_or_cancel",

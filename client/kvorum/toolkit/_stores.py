@@ -83,6 +83,17 @@ def start_in_background(kv: KV, work: Callable[[], Coroutine[Any, Any, None]]) -
     kv._backend.connection.start(work)  # noqa: SLF001 - as above
 
 
+async def borrowed(kv: KV) -> KV:
+    """Return the same store for the work of `start_in_background`, which must not keep it open.
+
+    The calls of the result raise `Closed` after `kv` was closed, or the program has dropped it.
+    """
+    own = kv._backend  # noqa: SLF001 - only patterns need this
+    backend = own.through(await own.connection.borrowed())
+    backend.recorder = own.recorder
+    return KV(backend, target=kv._target, timeout=kv.timeout, type="json")  # noqa: SLF001 - as above
+
+
 def store_identity(kv: KV) -> Hashable:
     """Return a value that is equal for the stores of one `open` that select the same data.
 

@@ -3,7 +3,8 @@
 import asyncio
 import math
 import pickle
-from collections.abc import Callable
+from collections import UserList, UserString, deque
+from collections.abc import Callable, Iterator
 from enum import Enum, StrEnum
 from typing import Any
 from uuid import UUID
@@ -421,26 +422,57 @@ async def test_a_default_does_not_hide_an_invalid_context(
         assert flags.explain(name, wrong).reason is Reason.ERROR
 
 
-@pytest.mark.parametrize(
-    ("rule", "advice"), [({"percentage": 50}, "as user_id"), ({"where": {"groups": [1]}}, "list")]
-)
 async def test_no_new_rule_makes_a_check_with_a_default_raise(
-    kv: KV, caplog: pytest.LogCaptureFixture, rule: Any, advice: str
+    kv: KV, caplog: pytest.LogCaptureFixture
 ) -> None:
     warn_once.cache_clear()
-    flags, context = FeatureFlags(kv), {"uid": 1, "groups": iter([1])}
+    flags, context = FeatureFlags(kv), {"uid": 1}
     for name in "a", "b":
         await flags.turn_on(name)
     assert flags.is_enabled("a", context)
-    await flags.update("a", **rule)
+    await flags.update("a", percentage=50)
     for default in True, False:
         assert flags.is_enabled("a", context, default=default) is default
         assert flags.value("a", context, default) is default
     assert flags.evaluate_all(context) == {"b": True}
     [warning] = caplog.messages
-    assert advice in warning
-    with pytest.raises(InvalidArgument, match=advice):
+    assert "as user_id" in warning
+    with pytest.raises(InvalidArgument, match="as user_id"):
         flags.is_enabled("a", context)
+
+
+class Unloaded(UserList[str]):
+    def __iter__(self) -> Iterator[str]:
+        raise ConnectionError
+
+
+@pytest.mark.parametrize(
+    ("groups", "matches", "warnings"),
+    [
+        ({"a": 1}.keys(), True, 0),
+        ({1: "a"}.values(), True, 0),
+        (deque("ab"), True, 0),
+        (range(9), True, 0),
+        (deque("b"), False, 0),
+        ({"a": False}, False, 0),
+        (object(), False, 0),
+        (b"\7", False, 0),
+        (UserString("ab"), False, 1),
+        (iter("a"), False, 1),
+        (Unloaded("a"), False, 1),
+    ],
+    ids=lambda value: type(value).__name__,
+)
+async def test_a_value_fails_only_the_rule_that_cannot_compare_it(
+    memory: KV, caplog: pytest.LogCaptureFixture, groups: object, matches: bool, warnings: int
+) -> None:
+    warn_once.cache_clear()
+    flags, where = FeatureFlags(memory), {"groups": ["a", 7]}
+    await flags.set("all", percentage=100, users=["ann"], where=where)
+    await flags.set("group", where=where)
+    for _ in range(2):
+        assert flags.evaluate_all({"uid": 1, "groups": groups}) == {"all": True, "group": matches}
+    assert len(caplog.messages) == warnings
 
 
 async def test_a_context_needs_no_user(memory: KV) -> None:

@@ -7,7 +7,7 @@ import weakref
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
@@ -20,6 +20,7 @@ from kvorum.patterns.flags.records import FlagSet, Records
 from kvorum.patterns.flags.rules import Flag
 from tests.support.client.outages import connect, unreachable_target
 from tests.support.eventually import DEADLINE_SECONDS, eventually
+from tests.support.polling import wait_for
 from tests.support.programs import run_program
 
 ON = Flag("sale", salt="sale", percentage=100).encode()
@@ -115,6 +116,7 @@ async def test_checks_return_defaults_until_an_outage_ends(
     monkeypatch.setattr(local_copy, "_PAUSE_SECONDS", 0.001)
     await memory.put("flag:sale", ON, type="bytes")
     kv, connection = connect(memory)
+    monkeypatch.setattr(local_copy, "borrowed", AsyncMock(return_value=kv))
     connection.is_down = True
     with pytest.raises(kvorum.DeadlineExceeded):
         await FeatureFlags(kv).wait_for(0, timeout=0.001)
@@ -200,28 +202,44 @@ async def test_checks_return_defaults_without_the_permission(
     await eventually(lambda: flags.is_enabled("sale", default=False))
 
 
-async def test_dropped_flags_end_their_task_and_free_their_store(
+async def test_the_copy_stays_current_without_an_object(
     memory: KV, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(local_copy, "_UNUSED_SECONDS", 0.005)
-    await memory.put("flag:invalid", 1)
-    kv, others = memory.namespace("default"), tasks()
-    flags, store = FeatureFlags(kv), weakref.ref(kv)
-    await flags.wait_for(await memory.put("flag:sale", ON, type="bytes"))
-    await asyncio.sleep(0.03)
-    assert len(tasks() - others) == 1
-    del flags, kv
-    await eventually(lambda: tasks() <= others)
-    gc.collect()
-    assert store() is None
+    def sooner(seconds: float, *given: Any, **options: Any) -> asyncio.TimerHandle:
+        return call_later(seconds / 100, *given, **options)
 
-    await memory.put("flag:new", ON, type="bytes")
-    assert FeatureFlags(memory).is_enabled("new")
-    await eventually(lambda: bool(tasks() - others), pause_seconds=0)
-    await eventually(lambda: tasks() <= others)
-    away, connection = connect(memory)
-    connection.is_down = True
-    assert FeatureFlags(away).is_enabled("new", default=False)
+    others, call_later = tasks(), asyncio.get_running_loop().call_later
+    monkeypatch.setattr(asyncio.get_running_loop(), "call_later", sooner)
+    await FeatureFlags(memory).wait_for(await memory.put("flag:sale", ON, type="bytes"))
+    [task] = tasks() - others
+    gc.collect()
+    await asyncio.sleep(20)
+    await memory.delete("flag:sale")
+    await eventually(lambda: not FeatureFlags(memory).is_enabled("sale", default=False))
+    assert tasks() - others == {task}
+
+
+@pytest.mark.parametrize("namespace", ["default", "shop"])
+async def test_the_copy_keeps_no_dropped_store_open(tmp_path: Path, namespace: str) -> None:
+    kv, others = await kvorum.open(tmp_path, exclusive=True), tasks()
+    await kv.namespaces.create("shop")
+    await kv.put("flag:invalid", 1)
+    flags, connection = FeatureFlags(kv.namespace(namespace)), weakref.ref(kv._backend.connection)
+    await flags.wait_for(await flags.turn_on("sale"))
+    [task] = tasks() - others
+    del flags, kv
+    await eventually(lambda: gc.collect() >= 0 and connection() is None)
+    await task
+    async with kvorum.open(tmp_path, exclusive=True) as again:
+        assert await again.namespace(namespace).exists("flag:sale")
+
+
+def test_the_copy_keeps_no_thread_of_a_dropped_store() -> None:
+    kv = kvorum.open_sync("memory:")
+    assert sync.FeatureFlags(kv).is_enabled("sale", default=True)
+    loop = kv.run(lambda _: asyncio.sleep(0, asyncio.get_running_loop()))
+    del kv
+    wait_for(lambda: gc.collect() >= 0 and loop.is_closed())
 
 
 async def test_opening_loads_the_flags_that_exist_by_then(tmp_path: Path) -> None:

@@ -99,11 +99,10 @@ class FeatureFlags:
         await flags.set("checkout", percentage=10, users=["alice"])
         if flags.is_enabled("checkout", {"user_id": "bob"}, default=False): ...
 
-    Each process has a local copy, which all objects with the same store and name share. It is
-    updated until the store is closed, or until no such object has existed for 5 to 10 seconds. The
-    first check loads it, and waits up to two seconds. If the store does not answer in this time,
-    checks return their defaults until the copy is loaded. With `open_sync`, `is_enabled` without a
-    default waits during the timeout of the store.
+    Each process has a local copy, which all objects with the same store and name share. It lives
+    as long as the store. The first check loads it, and waits up to two seconds. If the store does
+    not answer in this time, checks return their defaults until the copy is loaded. With
+    `open_sync`, `is_enabled` without a default waits during the timeout of the store.
 
     With asyncio, this first check blocks the event loop. `async with store` avoids that for the
     flags that were created before, and `await flags.wait_for(0)` does for others.
@@ -136,7 +135,7 @@ class FeatureFlags:
             )
         self._own: LocalCopy | None = None
         self._has_ended = False
-        self._shared = store_identity(self._kv), shared_copy(self._records, self)
+        self._shared = store_identity(self._kv), shared_copy(self._records)
         prepare_at_opening(self._kv, self)
         if is_exclusive(self._kv) and runs_in_this_loop(self._kv):
             self._copy.start(self._records)  # A check could not load many flags by itself.
@@ -147,7 +146,7 @@ class FeatureFlags:
         if self._own is not None:
             return self._own
         if (identity := store_identity(self._kv)) != self._shared[0]:
-            self._shared = identity, shared_copy(self._records, self)
+            self._shared = identity, shared_copy(self._records)
         return self._shared[1]
 
     # Evaluation.

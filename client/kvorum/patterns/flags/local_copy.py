@@ -7,9 +7,8 @@ Rules of this file:
 - If the store is unavailable, the last state is kept.
 - One task at a time updates a copy. Any thread may start this task, and read the copy.
 - Objects outside a `with` block share a copy, so creating one for each request costs nothing. Its
-  task ends with the store or the namespace, or soon after the last of these objects is freed. A
-  later check starts another one if it can.
-- Only the task refers to the store. The last state is kept as long as the store, for an outage.
+  task ends with the store or the namespace. A later check starts another one if it can.
+- A shared copy lives as long as its store, and neither the copy nor its task keeps the store open.
 - A write does not load the copy, because programs that only write need no watch. Until the copy is
   loaded, checks see the recent writes of this process instead.
 - Checks wait briefly for each task to load the flags, also in an event loop. They therefore use
@@ -26,7 +25,7 @@ from contextlib import nullcontext, suppress
 from copy import copy as copy_of
 from functools import partial
 from typing import Final, cast
-from weakref import WeakKeyDictionary, WeakValueDictionary
+from weakref import WeakKeyDictionary
 
 from kvorum.errors import (
     Closed,
@@ -42,7 +41,7 @@ from kvorum.patterns.flags.records import FlagSet, Records
 from kvorum.patterns.flags.rules import Flag, UnfitContext
 from kvorum.patterns.shared.supervision import supervised
 from kvorum.toolkit import Mutex, ProcessStamp, start_in_background, store_identity
-from kvorum.toolkit._inner import monotonic, read_without_loop, runs_in_this_loop
+from kvorum.toolkit._inner import borrowed, monotonic, read_without_loop, runs_in_this_loop
 from kvorum.watching import Changes, Watch
 
 log = logging.getLogger(__package__)
@@ -53,10 +52,6 @@ BRIEF_WAIT_SECONDS: Final = 2.0
 _PAUSE_SECONDS: Final = 0.5
 """The time between two attempts to load the flags."""
 
-_UNUSED_SECONDS: Final = 5.0
-"""A task ends after this time without an object, at the latest after twice this time. Programs
-that create an object for each request would otherwise load the flags for each one."""
-
 _POLL_SECONDS: Final = 0.001
 _SHORT_PAGE_RECORDS: Final = 200
 """An embedded store answers a page of this size without its event loop."""
@@ -66,15 +61,13 @@ _shared: Final = WeakKeyDictionary[object, dict[Hashable, "LocalCopy"]]()
 _mutex: Final = Mutex()
 
 
-def shared_copy(records: Records, user: object) -> LocalCopy:
-    """Return the copy for all objects with these records, such as `user`. This does not load it."""
+def shared_copy(records: Records) -> LocalCopy:
+    """Return the copy for all objects with these records. This does not load it."""
     connection, *data = cast("tuple[Hashable, ...]", store_identity(records.kv))
     key = *data, records.prefix
     with _mutex.held():
         copies = _shared.setdefault(connection, {})
-        copy = copies.get(key) or copies.setdefault(key, LocalCopy(is_shared=True))
-        copy.add_user(user)
-        return copy
+        return copies.get(key) or copies.setdefault(key, LocalCopy(is_shared=True))
 
 
 def is_mistake(error: object) -> bool:
@@ -98,9 +91,6 @@ class LocalCopy:
 
     def __init__(self, *, is_shared: bool) -> None:
         self.is_shared: Final = is_shared
-        self._users = WeakValueDictionary[int, object]()
-        self._had_user = False
-        """Whether an object has used the copy since the task has last looked."""
         self._state: FlagSet | None = None
         self._written: dict[str, tuple[FlagSet, float]] = {}
         """The last write of each flag while there is no `_state`, and when it is outdated."""
@@ -127,10 +117,6 @@ class LocalCopy:
     @property
     def staleness(self) -> float:
         return monotonic() - self._last_message_at
-
-    def add_user(self, user: object) -> None:
-        """Keep the task running as long as this object exists."""
-        self._users[id(user)], self._had_user = user, True
 
     def remember(self, name: str, flag: Flag | None, revision: int, seconds: float) -> None:
         """Note a write for the checks of the next `seconds`. None stands for a deleted flag."""
@@ -202,7 +188,7 @@ class LocalCopy:
             self._started_at, self._is_loaded, self._is_attempted = monotonic(), False, False
             self._running, self._has_worked = ProcessStamp(), False
         try:
-            start_in_background(records.kv, partial(self._update_while_used, records))
+            start_in_background(records.kv, partial(self._keep_up_to_date, records))
         except Closed as error:
             self._on_failure(error)
             self._running, self._started_at = None, -math.inf
@@ -322,30 +308,12 @@ class LocalCopy:
             raise
         return watch
 
-    async def _update_while_used(self, records: Records) -> None:
-        timer: asyncio.TimerHandle
-
-        def look() -> None:
-            nonlocal timer
-            if self._had_user or self._users:
-                self._had_user = bool(self._users)
-                timer = loop.call_later(_UNUSED_SECONDS, look)
-            else:
-                self._failure = None  # It says nothing about the store at the next check.
-                end.reschedule(loop.time())
-
-        loop = asyncio.get_running_loop()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(None) as end:
-                timer = loop.call_later(_UNUSED_SECONDS, look)
-                try:
-                    await self._keep_up_to_date(records)
-                finally:
-                    timer.cancel()
-
     async def _keep_up_to_date(self, records: Records, watch: Watch[bytes] | None = None) -> None:
         self._updating = asyncio.current_task()
         try:
+            if self.is_shared:
+                with suppress(KvorumError):  # If the store cannot be opened, the loading says why.
+                    records = records.through(await borrowed(records.kv))
             watch = watch or await self._reload(records)
             while True:
                 try:

@@ -4,9 +4,9 @@ The first rule that applies decides:
 
 1. A flag that is not `enabled` is off for all users.
 2. The flag is on for the `users` of its list, and for a context whose attributes match `where`.
-   A list matches if one of its elements does. Integers and UUIDs are compared as text, and an enum
-   by its value. Unless the context has such an attribute, `user_id` and `userId` in `where` mean
-   the id of the user.
+   A collection matches if one of its elements does. Integers and UUIDs are compared as text, and an
+   enum by its value. Unless the context has such an attribute, `user_id` and `userId` in `where`
+   mean the id of the user. A value that cannot be compared, such as a dict, fails only this rule.
 3. The flag is on for a percentage of the users: for none at 0, for all at 100, and otherwise for
    those whose bucket is below the percentage. A higher percentage therefore keeps the flag on for
    all previous users. Between 0 and 100, the flag is off for an unknown user.
@@ -21,7 +21,8 @@ gets the first variant by name that has a weight.
 """
 
 import json
-from collections.abc import Iterable, Mapping
+import logging
+from collections.abc import Iterable, Mapping, Sized
 from collections.abc import Set as AbstractSet
 from copy import deepcopy
 from dataclasses import dataclass, field, fields, replace
@@ -35,6 +36,9 @@ from uuid import UUID
 from kvorum import keys
 from kvorum.codecs import JSON
 from kvorum.errors import DecodeError, InvalidArgument
+from kvorum.patterns.shared.mistakes import warn_once
+
+_logger: Final = logging.getLogger(__package__)
 
 BUCKETS: Final = 1_000_000
 MAX_WEIGHT: Final = 1_000_000_000
@@ -365,7 +369,8 @@ def check_user_id(flag: Flag, given: object, context: Context) -> None:
     selects_users = flag.users or any(
         name in flag.where and name not in context.attributes for name in USER_ID_NAMES
     )
-    if not (selects_users or 0 < flag.percentage < 100 or len(flag.variants) > 1):
+    is_decisive = flag.percentage < 100 and (selects_users or flag.percentage > 0)
+    if not (is_decisive or len(flag.variants) > 1):
         return
     if isinstance(given, Mapping) and any(name in given for name in USER_ID_NAMES):
         return
@@ -428,17 +433,27 @@ def _as_scalar(value: object) -> Any:
     return str(value) if isinstance(value, UUID) else value
 
 
-def _has_one_of(name: str, attribute: object, values: frozenset[_Comparable]) -> bool:
+def _has_one_of(name: str, attribute: Any, values: frozenset[_Comparable]) -> bool:
     if isinstance(attribute, list | tuple | set | frozenset):
         return any(_is_among(element, values) for element in attribute)
-    # Other iterables could be used up by the first check, or query a database.
-    is_plain = isinstance(attribute, Scalar | Enum | bytes | Mapping)
-    if not is_plain and isinstance(attribute, Iterable):
-        raise UnfitContext(
-            f"the attribute {name!r} of the context is a {type(attribute).__name__}, which no rule "
-            "can match: convert it to a list or to text"
-        )
-    return _is_among(attribute, values)
+    if isinstance(attribute, Scalar | Enum | bytes | Mapping) or not isinstance(
+        attribute, Iterable
+    ):
+        return _is_among(attribute, values)
+    return any(_is_among(element, values) for element in _elements(name, attribute))
+
+
+def _elements(name: str, attribute: Iterable[object]) -> list[object]:
+    """The elements of a collection. Text has none, and an iterator would be used up."""
+    reason = "it is no collection"
+    try:
+        if isinstance(attribute, Sized) and not hasattr(attribute, "splitlines"):
+            return list(attribute)
+    except Exception as error:  # noqa: BLE001 - a query set fails in an async view, for example
+        reason = f"reading it has raised {type(error).__name__}"
+    message = "no rule of a flag can match the attribute %r, because %s: pass a list or text"
+    warn_once(_logger, message, name, reason)
+    return []
 
 
 def _is_among(given: object, values: frozenset[_Comparable]) -> bool:

@@ -27,11 +27,10 @@ class FeatureFlags:
         flags.set("checkout", percentage=10, users=["alice"])
         if flags.is_enabled("checkout", {"user_id": "bob"}, default=False): ...
 
-    Each process has a local copy, which all objects with the same store and name share. It is
-    updated until the store is closed, or until no such object has existed for 5 to 10 seconds. The
-    first check loads it, and waits up to two seconds. If the store does not answer in this time,
-    checks return their defaults until the copy is loaded. With `open_sync`, `is_enabled` without a
-    default waits during the timeout of the store.
+    Each process has a local copy, which all objects with the same store and name share. It lives
+    as long as the store. The first check loads it, and waits up to two seconds. If the store does
+    not answer in this time, checks return their defaults until the copy is loaded. With
+    `open_sync`, `is_enabled` without a default waits during the timeout of the store.
 
     An object in a `with` block has its own copy. The block begins when the copy is loaded,
     and raises an error if that fails. After the block, checks raise `Closed`.

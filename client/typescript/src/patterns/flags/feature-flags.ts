@@ -3,25 +3,17 @@ import { boolean, type CallOptions, type Rest } from "../../base/arguments.js";
 import { checkClient, type Kvorum } from "../../calls/client.js";
 import { checkName, utf8 } from "../../base/encoding.js";
 import { typeOf } from "../../base/json.js";
-import { performance, setTimeout } from "../../base/timers.js";
+import { performance } from "../../base/timers.js";
 import { FlagCopy } from "./local-copy.js";
 import { type Context, decide, decode, type Flag, flagOf, hasRule, offForAll } from "./flags.js";
 import { putFlag, UnfitContext, userOf } from "./flags.js";
 
 /** Three times the interval in which the store confirms that nothing has changed. */
 const STALE_MS = 15_000;
-/** Without this delay, a program that calls `open` for each request would often load the flags. */
-const UNUSED_MS = 5_000;
 /** The metadata of a flag that `turnOff` has created. Any other write of the flag removes it. */
 const PLACEHOLDER = Buffer.from("placeholder");
 
-type Shared = { copy: FlagCopy; user?: WeakRef<FeatureFlags> };
-const opened = new WeakMap<Kvorum, Map<string, Shared>>();
-const dropped = new FinalizationRegistry<Shared>((shared) => {
-  const { user } = shared;
-  if (user?.deref()) return;
-  setTimeout(() => shared.user === user && shared.copy.stop(), UNUSED_MS).unref();
-});
+const opened = new WeakMap<Kvorum, Map<string, FeatureFlags>>();
 
 export class FeatureFlags {
   private readonly warnings = new Set<string>();
@@ -33,22 +25,16 @@ export class FeatureFlags {
   ) {}
 
   /**
-   * Loads the flags, and updates them until the client is closed or the object is freed. This does
-   * not keep the program running. All calls with the same name share one copy. If the store does
-   * not answer within the timeout of the client, checks return their defaults until it does.
+   * Loads the flags, and updates them as long as the client lives. This does not keep the program
+   * running. All calls with the same name share one copy. If the store does not answer within the
+   * timeout of the client, checks return their defaults until it does.
    */
   static async open(kv: Kvorum, name = "flag"): Promise<FeatureFlags> {
     checkClient(kv).checkPattern(name);
-    const sets = opened.get(kv) ?? new Map<string, Shared>();
-    const shared = sets.get(name) ?? { copy: new FlagCopy(kv, name) };
-    opened.set(kv, sets.set(name, shared));
-    let flags = shared.user?.deref();
-    if (!flags) {
-      flags = new FeatureFlags(kv, name, shared.copy);
-      shared.user = new WeakRef(flags);
-      dropped.register(flags, shared);
-    }
-    await shared.copy.start();
+    const sets = opened.get(kv) ?? new Map<string, FeatureFlags>();
+    const flags = sets.get(name) ?? new FeatureFlags(kv, name, new FlagCopy(kv, name));
+    opened.set(kv, sets.set(name, flags));
+    await flags.copy.start();
     return flags;
   }
 

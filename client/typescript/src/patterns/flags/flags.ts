@@ -6,8 +6,8 @@ import { checkName, fromJson, toJson, utf8 } from "../../base/encoding.js";
 import { typeOf } from "../../base/json.js";
 
 type Scalar = string | number | boolean | null;
-/** An array or a set matches a rule if one of its elements does. */
-type Attribute = Scalar | readonly Scalar[] | ReadonlySet<Scalar>;
+/** A collection, such as an array or a set, matches a rule if one of its elements does. */
+type Attribute = Scalar | Iterable<Scalar>;
 
 /** As in Python, 42 and "42" are the same user. An empty or missing ID is an unknown user. */
 type UserId = string | number | bigint | null;
@@ -36,6 +36,9 @@ const NAMES_OF_IDS = /^(userid|user|uid|id|targetingkey)$/i;
 
 /** The context is valid, but the present rules of a flag cannot be applied to it. */
 export class UnfitContext extends TypeError {}
+
+/** Each check would repeat a warning. */
+const warned = new Set<string>();
 
 /** The default set is "flag". */
 type InSet = [set?: string, options?: CallOptions];
@@ -170,7 +173,7 @@ export function decide(flag: Flag, user: string, context?: Context) {
   const hasUser = USER_ID_NAMES.some((name) => name in given);
   const isSplit = flag.percentage % 100 !== 0 || Object.keys(flag.variants).length > 1;
   const selectsUsers = flag.users.length || USER_ID_NAMES.some((name) => flag.where[name]);
-  if (!hasUser && flag.enabled && (isSplit || selectsUsers)) {
+  if (!hasUser && flag.enabled && (isSplit || (selectsUsers && flag.percentage < 100))) {
     const isId = (name: string) =>
       NAMES_OF_IDS.test(name.replaceAll("_", "")) && given[name] != null;
     const other = Object.keys(given).find((name) => isId(name) && !flag.where[name]);
@@ -233,13 +236,23 @@ function isAmong(given: unknown, values: unknown[]): boolean {
   return Number.isSafeInteger(number) && `${number}` === one && values.includes(number);
 }
 
-function hasOneOf(name: string, attribute: unknown, values: Scalar[]): boolean {
-  const isList = Array.isArray(attribute) || attribute instanceof Set;
-  const isPlain = typeof attribute !== "object" || attribute instanceof Map;
-  // Other iterables could be used up by the first check.
-  if (!isList && !isPlain && !ArrayBuffer.isView(attribute) && Symbol.iterator in (attribute ?? {}))
-    throw new UnfitContext(`no rule can match the attribute "${name}": convert it to an array`);
-  return (isList ? [...attribute] : [attribute]).some((one) => isAmong(one, values));
+/** A value that cannot be compared fails only its rule, because an operator can add one any time. */
+function hasOneOf(name: string, attribute: any, values: Scalar[]): boolean {
+  const isList =
+    typeof attribute === "object" &&
+    attribute?.[Symbol.iterator] &&
+    !["Map", "String", "Uint8Array"].includes(typeOf(attribute));
+  if (!isList) return isAmong(attribute, values);
+  try {
+    // An iterator would be used up by the first check.
+    if (!attribute.next) return [...attribute].some((one) => isAmong(one, values));
+  } catch {
+    // The collection of an ORM throws if it is not loaded.
+  }
+  const message = `no rule of a flag can match the attribute "${name}": convert it to an array`;
+  if (!warned.has(message)) process.emitWarning(message);
+  warned.add(message);
+  return false;
 }
 
 function variantAt({ variants, weights }: Flag, point: number): string | undefined {

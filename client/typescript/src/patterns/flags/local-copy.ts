@@ -6,14 +6,11 @@ import { outsideTransaction } from "../../base/transaction-guard.js";
 import type { Kvorum } from "../../calls/client.js";
 import { prefixRange } from "../../base/encoding.js";
 import { clientError, type KvorumError } from "../../base/errors.js";
-import { following } from "../../base/signals.js";
 import { performance, sleep } from "../../base/timers.js";
 import { untraced } from "../../base/tracing.js";
 import { decode, type Flag } from "./flags.js";
 
 const RELOAD_PAUSE_MS = 500;
-/** How long a start waits for the store if an earlier copy can answer instead. */
-const BRIEF_WAIT_MS = 2_000;
 
 export class FlagCopy {
   heardAt = -Infinity;
@@ -24,26 +21,21 @@ export class FlagCopy {
   private readonly written = new Map<string, { flag?: Flag; revision: bigint }>();
   /** Why the last attempt to load the flags has failed. */
   private failure?: KvorumError;
-  private updates?: { started: Promise<void>; end: AbortController };
+  private started?: Promise<void>;
+  private readonly kv: Kvorum;
 
   constructor(
-    private readonly kv: Kvorum,
+    kv: Kvorum,
     private readonly name: string,
-  ) {}
+  ) {
+    // With the program's own client, the watch would keep a dropped client from being closed.
+    this.kv = kv.inNamespace(kv.namespace);
+    this.kv.checkPattern(name);
+  }
 
   /** Loads the flags and follows their changes, unless that has begun. An outage is no error. */
   start(): Promise<void> {
-    if (!this.updates) {
-      const end = following(this.kv.closing);
-      this.updates = { started: outsideTransaction(() => this.begin(end.signal)), end };
-    }
-    return this.updates.started;
-  }
-
-  /** Ends the updates. The last state stays, for a start during an outage. */
-  stop(): void {
-    this.updates?.end.abort();
-    this.updates = undefined;
+    return (this.started ??= outsideTransaction(() => this.begin()));
   }
 
   /** Returns the flag, or why there is none. Throws only for a mistake of the program. */
@@ -61,17 +53,17 @@ export class FlagCopy {
     return revision;
   }
 
-  private async begin(signal: AbortSignal): Promise<void> {
+  private async begin(): Promise<void> {
     let isLoaded = true;
-    await this.load(this.kv.within(this.flags && { timeoutMs: BRIEF_WAIT_MS })).catch((error) => {
-      if (!error.isOutage && !this.flags) {
-        this.stop();
+    await this.load(this.kv).catch((error) => {
+      if (!error.isOutage) {
+        this.started = undefined;
         throw error;
       }
       isLoaded = false;
       this.onFailure(error);
     });
-    void untraced(() => this.keepUpToDate(isLoaded, signal));
+    void untraced(() => this.keepUpToDate(isLoaded, this.kv.closing));
   }
 
   /** Reads all pages at one revision. */
