@@ -15,12 +15,11 @@ import pytest
 from kvorum._programs.local_cluster.processes import free_ports
 from tests.support.etcd.gateways import Served
 from tests.support.polling import wait_for
+from tests.support.postgresql import USER, find_postgresql
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
 
 PACKAGES = ("patroni[etcd3,psycopg3]==4.*", "psycopg-binary")
-USER = "nobody" if os.geteuid() == 0 else None
-"""PostgreSQL refuses to run as root."""
 
 
 @pytest.fixture
@@ -40,12 +39,6 @@ def install_patroni(directory: Path) -> Path:
     pip = [sys.executable, "-m", "pip", "--python", directory / "venv"]
     subprocess.run([*pip, "install", "--quiet", *PACKAGES], check=True)
     return directory / "venv/bin"
-
-
-def find_postgresql() -> Path:
-    found = [shutil.which("initdb"), *Path("/usr/lib/postgresql").glob("*/bin/initdb")]
-    programs = [Path(path).resolve().parent for path in found if path]
-    return programs[0] if programs else pytest.fail("PostgreSQL is missing: see tests/README.md")
 
 
 class Member:

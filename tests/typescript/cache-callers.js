@@ -300,27 +300,56 @@ const SCENARIOS = {
     const bare = Object.assign(Object.create(null), { at: new Date(0) });
     const values = [new Date(5), [row(1), row(2)], [row(1), null, [-0]], bare, { at: "1970-01-01" }];
     for (const [i, value] of values.entries()) {
-      assert.equal(await cache.getOrCompute(`${i}`, [], () => value), value);
+      const copy = await cache.getOrCompute(`${i}`, [], () => value);
+      assert.notEqual(copy, value);
+      assert.deepEqual(copy, value);
       assert.deepEqual(await other.getOrCompute(`${i}`, [], assert.fail), value);
       await cache.set("set", value);
       assert.deepEqual(await other.get("set"), value);
     }
     class User {
-      createdAt = new Date();
+      createdAt = new Date(5);
+      greet() {}
     }
-    const users = [1, 2, 3].map(() => cache.getOrCompute("user", [], () => sleep(5, new User())));
-    for (const user of await Promise.all(users)) assert.ok(user instanceof User);
-    assert.equal(await cache.get("user"), undefined);
     class Rows extends Array {}
+    class Id {
+      toJSON = () => "7";
+    }
+    class Model {
+      #fields = { id: new Id(), user: new User() };
+      toJSON() {
+        return this.#fields;
+      }
+    }
     const neo4j = {
       Date: class {
         year = 2027;
       },
     };
-    for (const value of [{ users: [new User()] }, Rows.of(1), { born: new neo4j.Date() }]) {
-      await cache.getOrCompute("nested", [], () => value);
-      assert.equal(await cache.get("nested"), undefined);
+    const user = { createdAt: new Date(5) };
+    const copies = [
+      [new User(), user],
+      [Rows.of({ users: [new User()] }), [{ users: [user] }]],
+      [[new Model()], [{ id: "7", user }]],
+      [{ born: new neo4j.Date(), ids: [new Id()] }, { born: { year: 2027 }, ids: ["7"] }],
+      [undefined, undefined],
+      [[undefined, 1], [undefined, 1]],
+    ];
+    const closed = await Kvorum.connect({ target });
+    await closed.close();
+    const inOutage = open(closed, { ttlMs: 900_000, onUnavailable: "compute" });
+    for (const [i, [value, copy]] of copies.entries()) {
+      const ask = (one, compute = () => sleep(5, value)) => one.getOrCompute(`copy ${i}`, [], compute);
+      const results = await Promise.all([cache, cache, inOutage].map((one) => ask(one)));
+      assert.deepEqual([...results, await ask(other, assert.fail)], Array(4).fill(copy));
     }
+    class Secret {
+      #value = 1;
+    }
+    for (const value of [[new Secret()], { all: new Map() }]) {
+      await assert.rejects(cache.getOrCompute("refused", [], () => value), TypeError);
+    }
+    await assert.rejects(cache.set("refused", undefined), TypeError);
     // In Jest, the result of `fetch` comes from another context.
     const fetched = runInNewContext("({ rows: [{ at: new Date(5) }] })");
     await cache.getOrCompute("fetched", [], () => ({ fetched }));

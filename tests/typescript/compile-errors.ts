@@ -1,5 +1,6 @@
 // The build fails if the compiler accepts one of these calls. They never run.
 import type { Kvorum } from "../calls/client.js";
+import type { Cache } from "../patterns/cache/cache.js";
 import type { FeatureFlags } from "../patterns/flags/feature-flags.js";
 import type { RateLimiter } from "../patterns/rate-limiter.js";
 
@@ -44,3 +45,29 @@ const colour = flags.value("colour", {}, "red");
 const limit = flags.value("limit", {}, 5);
 const isOn = flags.value("sale", {}, false);
 void [colour === "blue", limit === 6, isOn === true, flags.value("plan", {}, { price: 1 }).price];
+
+declare class Book {
+  id: { toJSON(): string };
+  at: Date;
+  tags: string[];
+  place: [number, bigint];
+  rest: any;
+  sequel?: Book | null;
+  save(): void;
+}
+declare const books: Cache<(Book[] & { count: number }) | undefined>;
+books.getOrCompute("a", [], () => undefined).then((rows) => {
+  const { id, at, tags, place, rest, sequel } = rows![0];
+  const parts: [string, Date, string[], [number, bigint]] = [id, at, tags, place];
+  // @ts-expect-error: a stored copy has no methods.
+  sequel?.save();
+  // @ts-expect-error: only the items of an array are stored.
+  rows?.count;
+  return books.set(rest.name, rows).then(() => parts);
+});
+
+type Json = string | number | null | Json[] | { [name: string]: Json };
+declare const documents: Cache<Json>;
+documents.get("a").then((found): Json | undefined => found);
+declare const records: Cache<Record<string, { id: number; note?: undefined }>>;
+records.get("a").then((found) => found?.any.id.toFixed() ?? found?.any.note);

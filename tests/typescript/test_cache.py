@@ -123,3 +123,20 @@ async def test_the_entries_of_python_and_of_the_first_format(
         assert await ts(ask) == "computed"
         await kv.put("cache:pages:e:book", "old", ttl=900, metadata=b'{"tags":{}}')
         assert await ts(f"[await {cache('pages')}.get('book'), await {ask}]") == ["old", "computed"]
+
+
+async def test_a_key_that_two_functions_of_python_share_is_a_miss(
+    example: Path, node: SecuredNode
+) -> None:
+    async def old() -> int:
+        return 100
+
+    async def new() -> int:
+        return 119
+
+    async with both(example, node) as (kv, ts):
+        cached = Cache(kv, "pages", ttl=900).cached(key=lambda: "price")
+        for function, found in (old, 100), (new, None):
+            await cached(function)()
+            assert await ts(f"{cache('pages')}.get('price')") == found
+        assert await ts(f"{cache('pages')}.getOrCompute('price', [], () => 120)") == 120

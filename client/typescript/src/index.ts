@@ -11,6 +11,7 @@ export { expressStore, type ExpressStoreOptions } from "./integrations/express-s
 export type { Options } from "./transport/options.js";
 export { batchDelete, batchGet, BatchInterrupted, batchPut } from "./patterns/batch.js";
 export { Cache } from "./patterns/cache/cache.js";
+export type { Stored } from "./patterns/cache/values.js";
 export {
   Collection,
   type Index,

@@ -13,10 +13,12 @@ from tools.releases.history import ROOT
 
 pytestmark = pytest.mark.slow
 
-RELEASE = "0.13.0"
+RELEASE = "0.14.0"
 
 PROGRAM = """
+from collections import defaultdict
 from datetime import datetime
+from http import HTTPMethod, HTTPStatus
 from zoneinfo import ZoneInfo
 import kvorum
 from markupsafe import Markup
@@ -75,6 +77,10 @@ def large():
         return kv.get_value("name")
 
     return cache.get_or_compute("large", compute, stale_while_revalidate=60)
+
+@cache.cached()
+def groups():
+    return {HTTPMethod.GET: defaultdict(list, a=[HTTPStatus.OK])}
 
 def at(zone):
     return datetime(2030, 1, 14, tzinfo=ZoneInfo(zone))
@@ -180,6 +186,23 @@ def test_arguments_with_one_key_get_no_result_of_the_other_version(
         assert reader.value(f"show({second}) == repr({second}) + 'Ann'")
 
 
+def test_a_result_that_only_this_version_stores_breaks_no_worker(
+    workers: tuple[Worker, Worker],
+) -> None:
+    for one in workers * 2:
+        assert one.value("groups() == {'GET': {'a': [200]}} and groups()['GET']['b'] == []")
+
+
+def test_no_version_gets_the_result_of_the_previous_function(
+    workers: tuple[Worker, Worker],
+) -> None:
+    for one, price in zip(workers, (100, 119), strict=True):
+        one.run(f"price = cache.cached(key=lambda: 'price')(lambda: {price})")
+    for _ in range(2):
+        assert [one.value("price()") for one in workers] == [100, 119]
+        assert [one.value("cache.get('price')") for one in workers] == [None, None]
+
+
 def test_no_version_loses_the_unset_fields_of_the_other(workers: tuple[Worker, Worker]) -> None:
     for one in workers * 2:
         assert one.value("book().model_fields_set") == {"title"}
@@ -210,5 +233,5 @@ outcomes = outcomes_in(kvorum.open_sync(target))
         _, new_alone, new_entries = (outcomes(one, "new") for one in (new, new, old))
     assert "hit" in new_entries.values()
     for case, alone in old_alone.items():
-        assert new_alone[case] == alone or (alone, new_alone[case]) == ("refused", "hit"), case
+        assert new_alone[case] == alone or new_alone[case] == "hit", case
         assert {old_entries[case], new_entries[case]} <= {"miss", alone, new_alone[case]}, case

@@ -83,8 +83,8 @@ async def test_a_hit_returns_a_model(
 async def test_other_values_are_read_with_the_type_of_the_cache(memory: KV) -> None:
     shouted = Codec[User]("loud", lambda user: user.name.encode(), lambda _: User(name="ANN"))
     users = Cache(memory, "users", ttl=60, type=shouted)
-    assert await users.cached(key=lambda: "a")(one)() == ANN
-    assert await users.cached(key=lambda: "a")(one)() == User(name="ANN")
+    for _ in range(2):
+        assert await users.cached(key=lambda: "a")(one)() == User(name="ANN")
     cache = Cache(memory, "plain", ttl=60)
 
     @cache.cached(key=lambda: "a")
@@ -132,8 +132,7 @@ async def test_a_json_result_needs_no_pydantic(
     [
         ("json", User, Admin(name="ann")),
         ("json", list[User], [{"name": "ann"}]),
-        ("json", Any, Counter(a=1)),
-        ("json", Any, (1, 2)),
+        ("json", Any, sys.version_info),
         ("json", "OnlyForTypeCheckers", (1, 2)),
         ("msgpack", tuple[int, int], (1, 2)),
         (User, User, Admin(name="ann")),
@@ -210,7 +209,7 @@ class Office(typing_extensions.TypedDict):
             Team(lead=ANN, notes={"a": Counter(b=1)}),
             "Counter at result.notes.a would be read as dict",
         ),
-        (dict[str, Any], {"ann@example.com": (1,)}, "tuple at result[*] would be read as list"),
+        (dict[int, Any], {7: (1,)}, "tuple at result[*] would be read as list"),
     ],
 )
 async def test_the_warning_names_the_field_and_both_classes(
@@ -225,8 +224,8 @@ async def test_other_keys_of_a_dict_cause_no_further_warning(
     memory: KV, caplog: pytest.LogCaptureFixture
 ) -> None:
     @Cache(memory, "plain", ttl=60).cached(key=lambda name: name)
-    async def places(name: str) -> dict[str, Any]:
-        return {name: (1, 2)}
+    async def places(name: str) -> dict[str, User]:
+        return {name: Admin(name=name)}
 
     await asyncio.gather(places("ann"), places("bob"))
     assert len(caplog.messages) == 1

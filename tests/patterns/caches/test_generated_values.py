@@ -20,6 +20,7 @@ import kvorum
 from kvorum import SyncKV
 from kvorum.patterns.sync import Cache, Collection
 from tests.support.client.annotated_values import (
+    AS_WITHOUT_ANNOTATION,
     EQUAL,
     NOT_STORED,
     PROTECTED,
@@ -135,12 +136,16 @@ def test_no_hit_differs_from_the_result(store: SyncKV, case: Case) -> None:
     call_twice(store, case)
 
 
-@pytest.mark.parametrize(("case", "hit"), RESULTS, ids=[str(case) for case, _ in RESULTS])
+TABLE = RESULTS + AS_WITHOUT_ANNOTATION
+
+
+@pytest.mark.parametrize(("case", "hit"), TABLE, ids=[str(case) for case, _ in TABLE])
 def test_which_results_are_stored_is_frozen(store: SyncKV, case: Case, hit: object) -> None:
     cache = Cache(store, "results", ttl=60)
     cached = cache.cached(key=partial(str, next(NUMBERS)))(returning(case))
-    assert cached() is case.value
-    assert text_of(cached()) == text_of(case.value if hit is NOT_STORED else hit)
+    assert (
+        text_of(cached()) == text_of(cached()) == text_of(case.value if hit is NOT_STORED else hit)
+    )
     assert cache.statistics.hits == (hit is not NOT_STORED)
 
 
@@ -158,6 +163,5 @@ def test_an_equal_subclass_comes_back_as_the_annotated_class(
         case = containers(case, key)[index]
     cache = Cache(store, "results", ttl=60)
     cached = cache.cached(key=partial(str, next(NUMBERS)))(returning(case))
-    assert cached() is case.value
-    assert text_of(cached()) == text_of(hit)
+    assert text_of(cached()) == text_of(cached()) == text_of(hit)
     assert cache.statistics.computations == 1

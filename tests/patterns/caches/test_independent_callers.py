@@ -8,9 +8,11 @@ from typing import Any
 
 import pytest
 
-from kvorum import KV, SyncKV
+from kvorum import KV, Codec, SyncKV
 from kvorum.patterns import Cache, sync
+from tests.support.client.annotated_values import Colour, Weather
 from tests.support.client.caches import Source
+from tests.support.client.outages import connect
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.polling import wait_for
 
@@ -18,7 +20,7 @@ from tests.support.polling import wait_for
 @pytest.mark.parametrize("outcome", ["stored", "invalidated", "inexact"])
 async def test_the_callers_of_one_miss_get_their_own_objects(memory: KV, outcome: str) -> None:
     cache = Cache(memory, "shop", ttl=60)
-    size = (1, 2) if outcome == "inexact" else None
+    size = Weather("Rome", 21) if outcome == "inexact" else None
 
     @cache.cached(key=lambda: "tea", tags=["prices"])
     async def product() -> dict[str, Any]:
@@ -34,6 +36,31 @@ async def test_the_callers_of_one_miss_get_their_own_objects(memory: KV, outcome
 
     assert await asyncio.gather(discounted(), discounted(), discounted()) == [(90, size)] * 3
     assert cache.statistics.computations == (3 if outcome == "inexact" else 1)
+
+
+@pytest.mark.parametrize("path", ["miss", "refresh", "invalidated", "outage"])
+async def test_the_caller_that_computes_gets_the_stored_copy(memory: KV, path: str) -> None:
+    kv, connection = connect(memory)
+    cache = Cache(kv, "shop", ttl=60, on_unavailable="compute")
+    result = {"colours": [Colour.RED]}
+
+    @cache.cached(key=lambda: "tea", tags=["t"], stale_while_revalidate=60)
+    async def product():
+        if path == "invalidated":
+            await cache.invalidate("t")
+        return result
+
+    if path == "refresh":
+        await product()
+        await memory.delete("cache:shop:f:tea")
+    connection.is_down = path == "outage"
+    assert repr(await product()) == "{'colours': ['red']}"
+    assert cache.statistics.hits == 0
+
+
+async def test_a_result_that_its_codec_cannot_read_is_returned(memory: KV) -> None:
+    cache = Cache(memory, "shop", ttl=60, type=Codec[Any]("broken", lambda _: b"", int))
+    assert await cache.get_or_compute("a", Source().compute) == 1
 
 
 def test_the_threads_of_one_miss_get_their_own_objects(sync_kv: SyncKV) -> None:

@@ -1,12 +1,14 @@
-"""Without an annotation, a hit equals the result and has its classes, or nothing is stored."""
+"""Without an annotation, all callers get the classes of the result, or their base classes."""
 
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Iterator
-from datetime import UTC, datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from decimal import Decimal
+from enum import Enum
 from http import HTTPMethod, HTTPStatus
 from itertools import count
 from typing import Any, NamedTuple
+from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -20,6 +22,7 @@ import kvorum
 from kvorum import InvalidArgument, SyncKV
 from kvorum.patterns.shared.mistakes import warn_once
 from kvorum.patterns.sync import Cache
+from tests.support.client.annotated_values import DriverId, Html
 
 
 class Point(NamedTuple):
@@ -34,6 +37,27 @@ class Names(frozenset[str]):
     pass
 
 
+class Rows(list[Any]):
+    pass
+
+
+class Mean(float):
+    pass
+
+
+class Plain(Enum):
+    A = "a"
+
+
+class Role(str, Enum):  # noqa: UP042 - unlike with StrEnum, `str` returns the name
+    ADMIN = "admin"
+
+
+class Summer(tzinfo):
+    def utcoffset(self, moment: datetime | None) -> timedelta | None:
+        return moment and timedelta(hours=4 <= moment.month <= 10)
+
+
 ZONES = st.sampled_from([None, UTC, timezone(timedelta(hours=-3)), ZoneInfo("Europe/Rome")])
 TEXTS = st.text(max_size=3)
 LEAVES = st.one_of(
@@ -43,8 +67,8 @@ LEAVES = st.one_of(
     st.datetimes(datetime(1900, 1, 1), datetime(2100, 1, 1), timezones=ZONES),  # noqa: DTZ001 - bounds
     st.times(timezones=ZONES),
 )
-OTHERS = Point(1), Money(1), Names("a"), HTTPStatus.OK, HTTPMethod.GET, defaultdict(list)
-OTHER_ZONE = TypeAdapter(datetime).validate_python("2030-01-01T00:00:00Z")
+OTHERS = Point(1), Money(1), Names("a"), Html("<b>"), Plain.A
+OTHER_ZONE = datetime(2030, 1, 1, tzinfo=Summer())
 NUMBERS = count()
 
 
@@ -100,6 +124,42 @@ def test_values_of_the_standard_library_come_back(store: SyncKV, value: object) 
 @given(nested(st.sampled_from([*OTHERS, OTHER_ZONE])))
 def test_no_hit_differs_from_a_result_with_subclasses(store: SyncKV, value: object) -> None:
     hits_of(store, value)
+
+
+@pytest.mark.parametrize("value_type", ["json", "msgpack"])
+@pytest.mark.parametrize(
+    ("value", "copy"),
+    [
+        (Rows([Rows(), (Mean(1.5),)]), [[], (1.5,)]),
+        ({Role.ADMIN: HTTPStatus.OK, "a": HTTPMethod.GET}, {"admin": 200, "a": "GET"}),
+        ({HTTPStatus.OK: {Role.ADMIN}}, {200: {"admin"}}),
+        ({Markup("<b>"): 1, Role.ADMIN: 2}, {Markup("<b>"): 1, "admin": 2}),
+        (Rows([SafeString("<b>"), DriverId(int=1)]), [SafeString("<b>"), UUID(int=1)]),
+        (defaultdict(lambda: 7, a=Rows()), {"a": []}),
+        (defaultdict(None, {1: 2}), {1: 2}),
+        (
+            TypeAdapter(datetime).validate_python("2030-01-01T00:00:00Z"),
+            datetime(2030, 1, 1, tzinfo=UTC),
+        ),
+    ],
+    ids=lambda value: type(value).__name__,
+)
+def test_a_subclass_is_stored_as_its_base_class(
+    store: SyncKV, value: object, copy: object, value_type: Any
+) -> None:
+    cache, number = Cache(store, "results", ttl=60, type=value_type), next(NUMBERS)
+    for _ in range(2):
+        assert described(cache.get_or_compute(number, lambda: value)) == described(copy)
+    assert cache.statistics.hits == 1
+
+
+@pytest.mark.parametrize("factory", [list, set, dict, int, float])
+def test_a_defaultdict_keeps_a_built_in_default(store: SyncKV, factory: type) -> None:
+    cache, number = Cache(store, "results", ttl=60), next(NUMBERS)
+    for _ in range(2):
+        groups = cache.get_or_compute(number, lambda: defaultdict(factory, {1: factory()}))
+        assert (list(groups), type(groups[2])) == ([1], factory)
+    assert cache.statistics.hits == 1
 
 
 def test_a_fixed_offset_keeps_its_name(store: SyncKV) -> None:

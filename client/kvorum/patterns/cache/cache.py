@@ -61,7 +61,7 @@ class CacheStatistics:
     computations: int = 0
     refused: int = 0
     """Values that were not stored. An invalidation, another write or the end of the lease came
-    first, another caller had the lease, a hit would have differed from the result, an inherited
+    first, another caller had the lease, no copy could have replaced the result, an inherited
     tag was in another store, or the store was unavailable."""
     failed_refreshes: int = 0
     """Refreshes of stale values that raised an error."""
@@ -243,6 +243,8 @@ class Cache[T]:
     async def get(self, key: Id, default: Any = None, *, timeout: float | None = None) -> Any:
         """Return the value, or the default if there is no fresh value.
 
+        A key is also a miss while two cached functions, or two releases of one, share it.
+
         Raises `InvalidArgument` if `set` has stored models, and the cache has no `type` for them.
         """
         key = check_key(key)
@@ -371,11 +373,14 @@ class Cache[T]:
         If another caller is already computing the value, this call waits for the result. An error
         of `fn` is raised to all callers in this process that wait for it, and nothing is stored. If
         a tag is invalidated during the computation, the value is not stored. Only calls that began
-        before the computation then get the value. Each caller gets its own object.
+        before the computation then get the value.
+
+        Every caller gets its own copy of the stored value, also the one that has computed it.
 
         `type` is the type of this value, by default that of the cache. A model or a dataclass
-        needs it. Without it, a hit has the classes of the result, such as tuples, sets, Decimals
-        and times. A result with other classes is returned but not stored, and a warning is logged.
+        needs it. Without it, the copy keeps tuples, sets, Decimals and times, and a subclass of
+        dict, list, str, int or float becomes its base class. A result with a named tuple or another
+        unknown class is returned as it is, and not stored. This logs a warning.
 
         `stale_while_revalidate` is how long after its `ttl` a value is still returned, while it is
         computed again as the option `refresh` says. An invalidated value is not returned.
@@ -476,9 +481,9 @@ class Cache[T]:
         function or a list. Each release of the function has its own entry. `forget` deletes all.
 
         Results are stored as the type of the return annotation, such as `list[User]` or `Decimal`.
-        A hit equals the result, and an instance of a subclass comes back as the annotated class.
-        Without an annotation, a hit has the classes of the result. If that is impossible, the
-        result is returned but not stored, and a warning is logged.
+        Every caller gets the stored copy. Without an annotation, or with one that names only JSON
+        types, its classes are those of `get_or_compute`. If the copy would lose data, such as the
+        fields of a subclass, the result is returned as it is, and not stored. This logs a warning.
 
         Type checkers know `forget` only for the default key. Pass a key of your own to `delete`.
         """
@@ -580,7 +585,7 @@ class Cache[T]:
         type: ValueType | None = None,
     ) -> Plan:
         """Check the arguments, before anything is computed or written."""
-        call = key.call if isinstance(key, CallKey) else None
+        call, is_default = (key.call, key.is_default) if isinstance(key, CallKey) else (None, False)
         key, checked = check_key(key), self._records.tags(tags)
         check_size(key, checked)
         ttl_ms = self._ttl_ms if ttl is None else to_milliseconds("ttl", ttl)
@@ -588,7 +593,7 @@ class Cache[T]:
         if ttl is not None or stale_ms:
             self._check_max_ttl(f"ttl and stale_while_revalidate of {key!r}", ttl_ms + stale_ms)
         codec = self._codec if type is None else codec_of(type)
-        return Plan(key, checked, ttl_ms, stale_ms, codec, call)
+        return Plan(key, checked, ttl_ms, stale_ms, codec, call, is_default)
 
     def _check_max_ttl(self, what: str, milliseconds: int) -> int:
         if milliseconds > self._max_ttl_ms:

@@ -5,6 +5,8 @@ Rules of this file:
 - Only the order of events decides which callers share a computed value. A caller gets a value that
   may be older than its call only if an entry that was read after the call began shows that the
   value is valid.
+- Every caller gets a copy of the encoded value, also the one that has computed it, so that a miss
+  and a hit cannot differ. Only a value that cannot be stored is returned as it is.
 - Whatever a call returns or raises, the computation around it inherits the tags on which this
   outcome depends. A flight passes its inputs on by itself.
 """
@@ -66,10 +68,10 @@ class _Computed:
     """A value that this process has computed."""
 
     plan: Plan
-    """The plan of the call whose function has computed the value. Only this call gets `value`."""
+    """The plan of the call whose function has computed the value. No other call gets `value`."""
     value: Any
     encoded: Encoded | None
-    """What other calls decode, as for a hit. None if a hit would differ from the value."""
+    """What the callers decode, as for a hit. None if a copy could not replace the value."""
     started_at: int
     """The moment at which the computation began."""
     valid_at: int = 0
@@ -137,7 +139,9 @@ class Computations:
             if seen.value is not DECLINED and plan.stale_ms:
                 self.counts["stale"] += 1
                 computed = await self._refresh(request, seen)
-                return self._use(seen) if computed is None else computed.value
+                if computed is None:
+                    return self._use(seen)
+                return _copy(plan, computed.value, computed.encoded)
             self.counts["misses"] += 1
             with suppress(StoreIsAway):
                 if (value := await self._share(request, seen, began)) is not DECLINED:
@@ -145,7 +149,10 @@ class Computations:
         self.counts["refused"] += 1
         unknown = dict.fromkeys(plan.tags).items()
         self._records.bequeath(unknown if seen is None else seen.generations(plan.tags))
-        return await self._run(plan, function)
+        value, encoded = await self._run(plan, function), None
+        with suppress(InvalidArgument):  # Nothing is stored, so the caller can have any value.
+            encoded = self._encode(plan, value)
+        return _copy(plan, value, encoded)
 
     async def close(self) -> None:
         await self._flights.close()
@@ -171,7 +178,7 @@ class Computations:
                 return DECLINED  # Callers with little time could keep starting doomed computations.
             if computed is not None and computed.serves(began, plan.tags):
                 if computed.plan is plan:
-                    return computed.value
+                    return _copy(plan, computed.value, computed.encoded)
                 self._records.bequeath(seen.generations({*plan.tags} - {*computed.plan.tags}))
                 if computed.encoded is None:
                     return DECLINED
@@ -327,6 +334,12 @@ class Computations:
         return encode_result(
             self._records.entry_key(Slot(plan.key)), value, plan.codec, self._records.name
         )
+
+
+def _copy(plan: Plan, value: object, encoded: Encoded | None) -> Any:
+    """What the caller gets whose function has returned the value."""
+    copy = DECLINED if encoded is None else decode_result(plan.key, encoded, plan.codec)
+    return value if copy is DECLINED else copy
 
 
 def _has_lease_around(plan: Plan) -> bool:

@@ -39,14 +39,15 @@ _PLACEHOLDER: Final = re.compile(r"\{(\w*)[}.:!\[]")
 class CallKey(str):
     """The key of a call, which tells `get_or_compute` about the call."""
 
-    __slots__ = ("call",)
+    __slots__ = ("call", "is_default")
     call: str
     """The digest that tells the call from others with the same key."""
+    is_default: bool
 
     @classmethod
-    def of(cls, key: str, call: str) -> Self:
+    def of(cls, key: str, call: str, *, is_default: bool = True) -> Self:
         self = cls(key)
-        self.call = call
+        self.call, self.is_default = call, is_default
         return self
 
 
@@ -106,7 +107,7 @@ class FunctionCalls:
             key = check_key(self._key(*args, **kwargs) if callable(self._key) else self._key)
             if "{" in key and _is_constant_of(self._key, key):
                 self._check_template(key, "key=lambda {}: f{!r}", self._key)
-            return CallKey.of(key, self._call)
+            return CallKey.of(key, self._call, is_default=False)
         if not kwargs and self._positional is not None and len(args) == len(self._positional):
             arguments = dict(zip(self._positional, args, strict=True))  # Binding takes longer.
         else:

@@ -1,8 +1,7 @@
 """The metadata of an entry, and the tags in it. docs/patterns/protocol.md has its JSON.
 
 Metadata that is too large for a record, or names tags in another place, is *appended* to the value.
-The record then has `_APPENDED`, which is a miss for clients that only know the record's metadata:
-they compute again for the format 1, and their `get` finds no record for freshness.
+The metadata of the record then has only its size.
 """
 
 import json
@@ -17,7 +16,8 @@ from kvorum.errors import InvalidArgument, LimitExceeded
 from kvorum.patterns.shared.arguments import Id, check_id
 
 FORMAT: Final = 2
-_APPENDED: Final = {"v": 1, "stale": True}
+ONLY_VARIANTS: Final = "*"
+"""The `call` of a main entry that has no value. See records.py."""
 
 _SHORT_CHARACTERS: Final = 100
 """The length of a tag that always fits into the metadata, and of a key in an error message."""
@@ -101,7 +101,13 @@ class Metadata(NamedTuple):
         encoded = _compact({name: value for name, value in fields.items() if value})
         if len(encoded) <= limits.MAX_METADATA_BYTES and not fields["places"]:
             return encoded, b""
-        return _compact(_APPENDED | {"appended": len(encoded)}), encoded
+        return _compact({"appended": len(encoded)}), encoded
+
+
+def only_variants(origin: str) -> bytes:
+    """The metadata of a main entry that has no value. It is a miss also for clients that know
+    nothing of calls: format 1 replaces no computation, and `get` finds no record for freshness."""
+    return _compact({"v": 1, "stale": True, "call": ONLY_VARIANTS, "origin": origin})
 
 
 def metadata_of(entry: Entry[bytes], cache: str) -> Metadata | None:

@@ -19,7 +19,15 @@ from kvorum.errors import NamespaceNotFound, PermissionDenied
 from kvorum.kv import KV
 from kvorum.model import AtomicResult
 from kvorum.patterns.cache.groups import by_place, concurrently, groups_of
-from kvorum.patterns.cache.metadata import FORMAT, Metadata, Name, Tag, metadata_of, record_key
+from kvorum.patterns.cache.metadata import (
+    FORMAT,
+    ONLY_VARIANTS,
+    Metadata,
+    Name,
+    Tag,
+    metadata_of,
+    record_key,
+)
 from kvorum.patterns.cache.records import (
     MIN_TAG_SECONDS,
     REMEMBERED_KEYS,
@@ -76,7 +84,7 @@ class Lookup:
     @property
     def origin(self) -> str | None:
         """The origin of an entry that a cached function has computed."""
-        return _origin(self.entry, self.metadata) if self.entry and self.metadata.call else None
+        return origin_of(self.entry, self.metadata) if self.entry and self.metadata.call else None
 
     def generations(self, tags: Iterable[Tag]) -> Iterator[tuple[Tag, Generation]]:
         """The state of some tags of the entry or of the plan."""
@@ -103,9 +111,9 @@ class Reader:
         records, slot = self._records, Slot(key)
         entry, metadata = self._with_metadata(found[record_key(records.name, "e", key)])
         needed: Sequence[Name] = ()
-        suits = plan is None or _suits(metadata, plan)
+        suits = metadata.call != ONLY_VARIANTS if plan is None else _suits(metadata, plan)
         if not suits and entry and plan and plan.call and metadata.call:
-            slot = plan.variant(_origin(entry, metadata))
+            slot = plan.variant(origin_of(entry, metadata))
             needed = (variant := records.entry_key(slot),)
             if variant not in found:
                 return needed
@@ -370,7 +378,7 @@ def _suits(metadata: Metadata, plan: Plan) -> bool:
     return plan.call is None or metadata.call in (None, plan.call)
 
 
-def _origin(entry: Entry[Any], metadata: Metadata) -> str:
+def origin_of(entry: Entry[Any], metadata: Metadata) -> str:
     """A revision alone could occur again after an export and an import."""
     return metadata.origin or f"{entry.revision}-{round(entry.updated_at.timestamp() * 1000)}"
 

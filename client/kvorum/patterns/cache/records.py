@@ -22,6 +22,9 @@ and writer.py follow these rules:
   stores a *variant*, whose key contains the *origin* of this main entry. Only a computation that
   replaces the main entry passes its origin on. Whoever deletes or sets the main entry therefore
   makes all variants unreachable, without knowing of them.
+- `get` cannot tell which of several variants is meant. If the program has chosen the key, and can
+  thus read it with `get`, the first variant therefore replaces the main entry with one that has
+  only the origin. Until this expires, all calls have variants, and the key is a miss for `get`.
 - `clear` deletes the leases before the entries. A computation that began before it therefore either
   loses its lease, or has stored an entry that `clear` still finds.
 - The record of a tag lives at least a day, whatever `max_ttl` its writer has. If a tag has no
@@ -95,6 +98,7 @@ class Plan:
     codec: Codec[Any]
     call: str | None = None
     """The digest that tells a call of a cached function from others with the same key."""
+    has_default_key: bool = False
 
     def variant(self, origin: str) -> Slot:
         """The slot of this call beside a main entry of another one."""
@@ -131,7 +135,7 @@ class Records:
         return self._key("e", slot)
 
     def fresh_key(self, slot: Slot, *, is_appended: bool = False) -> str:
-        """With appended metadata, this is a key that older clients do not read."""
+        """The record for freshness. An entry with appended metadata has another one."""
         return self._key("f:" if is_appended else "f", slot)
 
     def lease_key(self, slot: Slot) -> str:

@@ -1,15 +1,14 @@
 """How the results of cached functions are written and read.
 
-Rule of this file: a hit of an annotated function equals its result, and has the annotated type.
-Each result is read back before it is stored, and is not stored if it has changed. A part may come
-back as another class only if the annotation names no class that it would lose.
+Rule of this file: a result is stored only if its copy, which all callers get, can replace it.
 
-Which results are stored is frozen, because each change makes a correct program slower or gives it
-other hits. `RESULTS` in tests/support/client/annotated_values.py is the table. The remedy for any
-other result is its annotation.
+- Without a declared class, value_shapes.py decides. This includes annotations that name only JSON
+  types, such as `dict[str, Any]`. A result with a model is refused.
+- Otherwise the result is read back, and is not stored if it has changed. A part may come back as
+  another class only if the annotation names no class that it would lose.
 
-Without an annotation or a `type`, a hit has exactly the classes of the result, which
-value_shapes.py notes. A result with other classes is not stored, and one with a model is refused.
+Which results are stored is settled, because each change makes a correct program slower or gives it
+other results. `RESULTS` in tests/support/client/annotated_values.py is the table.
 
 What JSON cannot say follows it as a second line of JSON, the *notes*: the unset fields of models,
 or the shape of a result without a type.
@@ -63,8 +62,8 @@ UNUSABLE_ANNOTATION: Final[tuple[type[Exception], ...]] = (NameError, SyntaxErro
 
 
 @dataclass(frozen=True, kw_only=True)
-class _UnannotatedCodec(Codec[Any]):
-    """The plain codec of a cached function without an annotation."""
+class _ShapeCodec(Codec[Any]):
+    """The plain codec of a cached function whose annotation names no class to convert."""
 
     function: str
     """The name of the function."""
@@ -88,21 +87,18 @@ class _ResultCodec(Codec[Any]):
 def result_type(function: Callable[..., Any], name: str, default: Codec[Any]) -> Codec[Any]:
     """Return the codec for the results of a function, in a cache with this type."""
     annotation = signature_of(function).return_annotation
-    if annotation is inspect.Signature.empty and is_plain(default):
-        return _UnannotatedCodec(
-            default.name, default.encode, default.decode, default.errors, function=name
-        )
-    is_ours = is_plain(default) or isinstance(default, ModelCodec)
-    if annotation is inspect.Signature.empty or not is_ours:
+    if annotation is inspect.Signature.empty:
+        return _with_shapes(default, name) if is_plain(default) else default
+    if not is_plain(default) and not isinstance(default, ModelCodec):
         return default
     codec, is_usable = default, True
     advice = "let the return annotation name the classes of the result and of its parts"
     try:
         returned = evaluate(annotation, inspect.unwrap(function))
+        if is_plain(default) and is_json_type(returned):
+            return _with_shapes(default, name)
         # In a MessagePack cache, only models are stored as JSON.
-        if is_plain(default) and (
-            not is_json_type(returned) if default is JSON else model_codec(returned)
-        ):
+        if default is JSON or (is_plain(default) and model_codec(returned)):
             codec = codec_of(returned)
         elif default.name == "msgpack":
             advice = "MessagePack keeps no tuples, enums or subclasses, so return plain values"
@@ -121,6 +117,10 @@ def result_type(function: Callable[..., Any], name: str, default: Codec[Any]) ->
         is_annotation_usable=is_usable,
         may_replace=lru_cache(maxsize=1024)(partial(_may_replace, returned)),
     )
+
+
+def _with_shapes(plain: Codec[Any], function: str) -> Codec[Any]:
+    return _ShapeCodec(plain.name, plain.encode, plain.decode, plain.errors, function=function)
 
 
 def _may_replace(annotation: object, place: object, kind: type, read: type) -> bool:
@@ -146,7 +146,7 @@ def evaluate(annotation: object, function: object) -> object:
 
 
 def encode_result(key: str, value: object, codec: Codec[Any], cache: str) -> Encoded | None:
-    """Encode a computed value. Return None if a hit would differ from it.
+    """Encode a computed value. Return None if a copy could not replace it.
 
     Raises `InvalidArgument` if the value cannot be encoded at all, and for a model that would be
     read as a dict.
@@ -194,7 +194,7 @@ def _encode_with_shape(key: str, value: object, codec: Codec[Any], cache: str) -
         return _with_notes(data, {"shape": shape} if shape else {})
     if any(hasattr(kind, mark) for kind in lost for mark in _MARKS_OF_MODELS):
         raise _read_as_dict(key)
-    source = codec.function if isinstance(codec, _UnannotatedCodec) else f"the cache {cache!r}"
+    source = codec.function if isinstance(codec, _ShapeCodec) else f"the cache {cache!r}"
     change = f"its {lost[0].__name__} would be read as another class"
     advice = "name this class in the return annotation or in type=, or return a built-in class"
     warn_once(_logger, _NOT_CACHED, source, change, advice)

@@ -8,21 +8,23 @@
 A shape is null for plain JSON, the name of a class, or the name of a container with the shape of
 each item. A single shape stands for all items. A mapping with other keys than text is a list of
 pairs. The classes are those of this file, so stored data never chooses which code runs.
+
+Libraries return their own subclasses of dict, list, str, int, float and UUID. These are stored as
+their base classes.
 """
 
 from base64 import b64decode, b64encode
-from collections import Counter, OrderedDict
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Collection
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
+from functools import lru_cache
 from importlib import import_module
 from itertools import repeat
 from typing import Any, Final
 from uuid import UUID
 from zoneinfo import ZoneInfo
-
-from kvorum.patterns.shared.read_only import PLAIN_TYPES
 
 type Shape = str | list[Any] | None
 
@@ -31,6 +33,16 @@ SCALARS: Final = frozenset({type(None), bool, int, float, str})
 _SEQUENCES: Final = {kind.__name__: kind for kind in (list, tuple, set, frozenset)}
 _MAPPINGS: Final[dict[str, type]] = {kind.__name__: kind for kind in (dict, OrderedDict, Counter)}
 _CONTAINERS: Final = {kind: name for name, kind in (_SEQUENCES | _MAPPINGS).items()}
+_FACTORIES: Final = {f"defaultdict {one.__name__}": one for one in (list, set, dict, int, float)}
+"""As a plain dict, a `defaultdict` would raise `KeyError` only for some keys, which tests miss."""
+_TO_BASE: Final[dict[type, Callable[[Any], Any]]] = {
+    dict: lambda value: dict(value.items()),
+    list: list,
+    str: str.__str__,  # `str(value)` would be the name of an enum.
+    int: int.__int__,
+    float: float.__float__,
+    UUID: lambda value: UUID(int=value.int),
+}
 _LEAVES: Final[dict[type, tuple[str, Callable[[Any], Any], Callable[[Any], Any]]]] = {
     Decimal: ("decimal", str, Decimal),
     UUID: ("uuid", str, UUID),
@@ -53,39 +65,61 @@ _SUPPORTED: Final = (*SCALARS, *_CONTAINERS, *_LEAVES, Enum)
 def flatten(value: Any, native: Collection[type], lost: list[type]) -> tuple[Any, Shape]:
     """Return the plain value and its shape. The codec itself keeps the `native` classes.
 
-    Each class that would not come back is added to `lost`. An object that resembles no supported
+    Each class that cannot be stored is added to `lost`. An object that resembles no supported
     class stays in the plain value, so that the codec refuses it.
     """
     kind = type(value)
     if kind in native:
         return value, None
-    kind = PLAIN_TYPES.get(kind, kind)
-    if name := _CONTAINERS.get(kind):
-        has_fields = name in _MAPPINGS and all(type(key) is str for key in value)
-        items = value
-        if name in _MAPPINGS:
-            items = value.values() if has_fields else list(map(list, value.items()))
-        parts, shapes = list(items), [None]
-        if not all(map(native.__contains__, map(type, parts))):
-            parts, shapes = map(
-                list, zip(*(flatten(one, native, lost) for one in parts), strict=True)
-            )
-            shapes = shapes[:1] if shapes.count(shapes[0]) == len(shapes) else shapes
-        is_plain = shapes == [None] and (kind is list or (kind is dict and has_fields))
-        plain = dict(zip(value, parts, strict=True)) if has_fields else parts
-        return plain, None if is_plain else [name, *shapes]
+    if name := _CONTAINERS.get(kind) or _name_of_defaultdict(value):
+        return _flatten_container(value, name, native, lost)
     if leaf := _LEAVES.get(kind):
         name, plain = leaf[0], leaf[1](value)
         if kind in (datetime, time):
             zone = _zone_of(value.tzinfo)
             name += f" {value.fold} {zone}" if zone or value.fold else ""
-            if repr(restore(plain, name)) != repr(value):
-                lost.append(type(value.tzinfo))
+            if value.tzinfo and not zone and value.tzinfo.utcoffset(None) is None:
+                lost.append(type(value.tzinfo))  # Its offset changes, and its name is unknown.
         return plain, name
     if _SAFE_HTML.get(kind.__name__) == kind.__module__:
         return str.__str__(value), kind.__name__
+    if base := _base_of(kind):
+        return flatten(_TO_BASE[base](value), native, lost)
     lost.append(kind)
     return None if isinstance(value, _SUPPORTED) else value, None
+
+
+def _flatten_container(
+    value: Any, name: str, native: Collection[type], lost: list[type]
+) -> tuple[Any, Shape]:
+    items, fields = value, None
+    if name not in _SEQUENCES:
+        if all(type(key) is str for key in value):
+            items, fields = value.values(), value
+        elif all(_base_of(type(key)) is str for key in value):
+            items, fields = value.values(), map(str.__str__, value)
+        else:
+            items = map(list, value.items())
+    parts, shapes = list(items), [None]
+    if not all(map(native.__contains__, map(type, parts))):
+        parts, shapes = map(list, zip(*(flatten(one, native, lost) for one in parts), strict=True))
+        shapes = shapes[:1] if shapes.count(shapes[0]) == len(shapes) else shapes
+    plain = parts if fields is None else dict(zip(fields, parts, strict=True))
+    is_plain = shapes == [None] and name == type(plain).__name__
+    return plain, None if is_plain else [name, *shapes]
+
+
+@lru_cache(maxsize=256)
+def _base_of(kind: type) -> type | None:
+    """A template would escape the base class of safe HTML, so it has none."""
+    bases = () if hasattr(kind, "__html__") else kind.__mro__
+    return next((base for base in bases if base in _TO_BASE), None)
+
+
+def _name_of_defaultdict(value: object) -> str | None:
+    if type(value) is not defaultdict:
+        return None
+    return next((name for name, one in _FACTORIES.items() if one is value.default_factory), None)
 
 
 def restore(plain: Any, shape: Shape) -> Any:
@@ -111,7 +145,8 @@ def restore(plain: Any, shape: Shape) -> Any:
         items = map(restore, items, shapes if len(shapes) > 1 else repeat(shapes[0]), strict=False)
     if name in _SEQUENCES:
         return _SEQUENCES[name](items)
-    return _MAPPINGS[name](dict(zip(plain, items, strict=True) if has_fields else items))
+    mapping = dict(zip(plain, items, strict=True) if has_fields else items)
+    return _MAPPINGS[name](mapping) if name in _MAPPINGS else defaultdict(_FACTORIES[name], mapping)
 
 
 def _zone_of(zone: object) -> str:

@@ -22,8 +22,16 @@ from kvorum.errors import (
 )
 from kvorum.patterns.batch import batch_delete
 from kvorum.patterns.cache.groups import by_place, concurrently, groups_of
-from kvorum.patterns.cache.metadata import Metadata, Name, Place, Tag
-from kvorum.patterns.cache.reader import Lookup, revision_of
+from kvorum.patterns.cache.metadata import (
+    ONLY_VARIANTS,
+    Metadata,
+    Name,
+    Place,
+    Tag,
+    metadata_of,
+    only_variants,
+)
+from kvorum.patterns.cache.reader import Lookup, origin_of, revision_of
 from kvorum.patterns.cache.records import (
     MIN_TAG_SECONDS,
     REMEMBERED_KEYS,
@@ -110,6 +118,7 @@ class Writer:
             result = await self._take(plan, seen, token, absent).commit(timeout=timeout)
         except Conflict as error:
             if error.key in (
+                self._records.entry_key(Slot(plan.key)),
                 self._records.entry_key(seen.slot),
                 self._records.lease_key(seen.slot),
             ):
@@ -128,7 +137,18 @@ class Writer:
         taking = self._kv.atomic().check(entry, revision=revision_of(seen.entry))
         taking.check(lease, revision=seen.lease_revision)
         taking.put(lease, None, ttl=self._lease_seconds, metadata=token.encode(), type="json")
+        if seen.slot.variant and not plan.has_default_key:
+            self._empty_main_entry(taking, plan, seen)
         return self._read_tags(taking, plan.tags, create=absent)
+
+    def _empty_main_entry(self, writing: Atomic, plan: Plan, seen: Lookup) -> None:
+        """Keep `get` from returning the result of another call, also of one that is running."""
+        records, slot = self._records, Slot(plan.key)
+        main = seen.found[records.entry_key(slot)]
+        if main and (found := metadata_of(main, records.name)) and found.call != ONLY_VARIANTS:
+            writing.check(main.key, revision=main.revision).delete(records.fresh_key(slot))
+            metadata = only_variants(origin_of(main, found)), b""
+            self._put_entry(writing, slot, Encoded(b""), metadata, plan.ttl_ms + plan.stale_ms)
 
     @contextmanager
     def renewing(self, plan: Plan, lease: Lease) -> Iterator[None]:
@@ -434,8 +454,6 @@ class Writer:
     ) -> None:
         """Store the value with a result of `Metadata.encode`, and end the lease."""
         records, (header, appended) = self._records, metadata
-        if appended:  # With this record, older clients would take the entry for a fresh one.
-            writing.delete(records.fresh_key(slot))
         value, ttl = encoded.data + encoded.notes + appended, to_seconds(life_ms)
         writing.put(records.entry_key(slot), value, ttl=ttl, metadata=header, type="bytes")
         writing.delete(records.lease_key(slot))

@@ -186,6 +186,8 @@ class Cache[T]:
     def get(self, key: Id, default: Any = None, *, timeout: float | None = None) -> Any:
         """Return the value, or the default if there is no fresh value.
 
+        A key is also a miss while two cached functions, or two releases of one, share it.
+
         Raises `InvalidArgument` if `set` has stored models, and the cache has no `type` for them.
         """
         found = self._inner._get_at_once(key, default, timeout)
@@ -268,11 +270,14 @@ class Cache[T]:
         If another caller is already computing the value, this call waits for the result. An error
         of `fn` is raised to all callers in this process that wait for it, and nothing is stored. If
         a tag is invalidated during the computation, the value is not stored. Only calls that began
-        before the computation then get the value. Each caller gets its own object.
+        before the computation then get the value.
+
+        Every caller gets its own copy of the stored value, also the one that has computed it.
 
         `type` is the type of this value, by default that of the cache. A model or a dataclass
-        needs it. Without it, a hit has the classes of the result, such as tuples, sets, Decimals
-        and times. A result with other classes is returned but not stored, and a warning is logged.
+        needs it. Without it, the copy keeps tuples, sets, Decimals and times, and a subclass of
+        dict, list, str, int or float becomes its base class. A result with a named tuple or another
+        unknown class is returned as it is, and not stored. This logs a warning.
 
         `stale_while_revalidate` is how long after its `ttl` a value is still returned, while it is
         computed again as the option `refresh` says. An invalidated value is not returned.
@@ -358,9 +363,9 @@ class Cache[T]:
         function or a list. Each release of the function has its own entry. `forget` deletes all.
 
         Results are stored as the type of the return annotation, such as `list[User]` or `Decimal`.
-        A hit equals the result, and an instance of a subclass comes back as the annotated class.
-        Without an annotation, a hit has the classes of the result. If that is impossible, the
-        result is returned but not stored, and a warning is logged.
+        Every caller gets the stored copy. Without an annotation, or with one that names only JSON
+        types, its classes are those of `get_or_compute`. If the copy would lose data, such as the
+        fields of a subclass, the result is returned as it is, and not stored. This logs a warning.
 
         Type checkers know `forget` only for the default key. Pass a key of your own to `delete`.
         """

@@ -11,6 +11,7 @@ import {
   positive,
   type Rest,
   required,
+  wrongType,
 } from "../../base/arguments.js";
 import { outsideTransaction } from "../../base/transaction-guard.js";
 import { type Change, include } from "../../calls/change.js";
@@ -39,8 +40,8 @@ import {
   tagKey,
 } from "./metadata.js";
 import { breakerOf, isAway, suspect } from "./outage.js";
-import { decodeValue, type Encoded, encodeValue } from "./values.js";
-import { type Flight, Flights, moment, NO_COPY, type Result } from "./flights.js";
+import { decodeValue, type Encoded, encodeValue, type Stored } from "./values.js";
+import { type Flight, Flights, moment, type Result } from "./flights.js";
 
 /** The records on which an entry depends: its tags, and the key of its record for freshness. */
 type Dependencies = { tags: Tag[]; fresh?: string };
@@ -89,9 +90,6 @@ const OTHER_CLUSTER = "the cached calls within them use another cluster";
 const NO_ACCESS = "its client cannot use the namespace of the cached calls within them";
 const TOO_LARGE = "they are too large together with their tags";
 const TOO_SLOW = `they take more than ${MAX_LEASES} leases: if they do not hang, increase leaseMs`;
-const INEXACT =
-  "a hit would differ from them: return plain objects and arrays, such as row.toJSON() if the " +
-  "class has this method, and otherwise { ...row } or [...rows]";
 
 const OPTIONS = options({
   ttlMs: required(positive),
@@ -182,47 +180,46 @@ export class Cache<T> {
     return this.clientOf(place).evicts || ttlMs > MIN_TAG_MS;
   }
 
-  async get(id: string, ...rest: Rest<CallOptions>): Promise<T | undefined> {
+  async get(id: string, ...rest: Rest<CallOptions>): Promise<Stored<T> | undefined> {
     const seen = await this.read(this.kv.within(...rest), id);
-    return seen.encoded && this.use(seen, Inputs.around());
+    return seen.encoded && decodeValue<Stored<T>>(this.use(seen, Inputs.around()));
   }
 
   /**
-   * If several callers miss the entry, one of them computes it, and the others wait. Those in the
-   * same process get a copy of its value. If `compute` throws, one of them computes again, and the
-   * others share that outcome. An entry that lacks one of the tags counts as missing. The new
-   * entry also gets the tags of the cached values that `compute` uses. A value whose hit would
-   * differ from it, such as an instance of a class, is returned but not stored. A timeout ends the wait
+   * If several callers miss the entry, one of them computes it, and the others wait. Every caller
+   * gets its own copy of the stored value, in which an instance of a class has become its
+   * `toJSON()` or its own fields. If `compute` throws, one of the waiting callers computes again,
+   * and the others share that outcome. An entry that lacks one of the tags counts as missing. The
+   * new entry also gets the tags of the cached values that `compute` uses. A timeout ends the wait
    * for the store and for others, but not for the caller's own computation.
    */
   async getOrCompute(
     id: string,
     tags: string[],
-    compute: () => T | Promise<T>,
+    compute: () => T | Stored<T> | Promise<T | Stored<T>>,
     options?: CallOptions,
-  ): Promise<T> {
+  ): Promise<Stored<T>> {
     const [kv, names] = [this.kv.within(options), namesOf(tags)];
     const breaker = this.computesInOutage ? breakerOf(this.kv, this.name) : undefined;
     const began = performance.now();
     checkText(id, "an ID");
     callable(compute);
-    let own: Promise<T> | undefined;
+    let own: Promise<unknown> | undefined;
     const run = () => (own = (async () => outsideTransaction(compute))());
     let hasLeft = false;
     try {
       if (!breaker?.refuse()) {
         const seen = await this.read(kv, id, names);
         breaker?.onAnswer();
-        if (seen.encoded) return this.use(seen, Inputs.around());
+        if (seen.encoded) return decodeValue(this.use(seen, Inputs.around()));
         const name = JSON.stringify([this.name, id, names.toSorted()]);
         this.flights.endWithoutLease(name, seen.storeRevision, seen.lease?.revision);
         // The flight serves other callers too, so it has no limits.
         const work = (flight: Flight) =>
           this.obtain(id, names, () => (hasLeft ? leave() : run()), seen, flight);
-        const shared = await kv.limited(() =>
-          outsideTransaction(() => this.flights.share(name, seen.began, work)),
+        return await kv.limited(() =>
+          outsideTransaction(() => this.flights.share<Stored<T>>(name, seen.began, work)),
         );
-        if (shared !== NO_COPY) return shared;
       }
     } catch (error) {
       hasLeft = true;
@@ -235,7 +232,7 @@ export class Cache<T> {
     // The tags of this value are unknown, so no entry may be derived from it.
     const around = Inputs.around();
     if (around) around.isOutdated = true;
-    return own ?? run();
+    return decodeValue(encodeValue(await (own ?? run())));
   }
 
   /**
@@ -245,13 +242,14 @@ export class Cache<T> {
    */
   async set(
     id: string,
-    value: T,
+    value: T | Stored<T>,
     tags: string[] = [],
     given?: OptionsOf<typeof SET>,
   ): Promise<boolean> {
     const { ttlMs: ms = Number(this.ttlMs), ...limits } = SET(given);
     // A longer entry could outlive an invalidation.
     if (ms > this.maxTtlMs) throw new RangeError("ttlMs is longer than the maxTtlMs of the cache");
+    if (value === undefined) throw wrongType("a value that `get` can tell from a miss", value);
     const [kv, encoded, ttlMs] = [this.kv.within(limits), encodeValue(value), BigInt(ms)];
     const [entry, lease] = [this.key("e", id), this.key("l", id)];
     const names = namesOf(tags);
@@ -322,17 +320,15 @@ export class Cache<T> {
   private async obtain(
     id: string,
     tags: string[],
-    compute: () => T | Promise<T>,
+    compute: () => unknown,
     seen: Seen,
     flight: Flight,
-  ): Promise<Result<T>> {
+  ): Promise<Result> {
     const [entry, lease] = [this.key("e", id), this.key("l", id)];
     const keys = tags.map((tag) => this.key("t", tag));
-    const run = async (records: (StoredRecord | undefined)[]) => {
+    const run = (records: (StoredRecord | undefined)[]) => {
       flight.inputs.add(this.kv, this.generations(this.own(tags), records));
-      const result = await flight.compute(compute, this.maxMs);
-      if (!result.encoded) this.refuse(INEXACT);
-      return result;
+      return flight.compute(compute, this.maxMs);
     };
     for (
       const awaited = new Set<bigint>();
@@ -374,7 +370,7 @@ export class Cache<T> {
         const result = await run(recordsOf(begun)).finally(this.renew(held, keys));
         flight.lease = undefined; // Callers that see its end still share the outcome.
         const validAt = moment();
-        isStored = !!result.encoded && (await this.fill(id, result.encoded, flight.inputs, begun));
+        isStored = await this.fill(id, result.encoded, flight.inputs, begun);
         return isStored ? { ...result, validAt } : result;
       } finally {
         flight.lease = undefined;
@@ -382,7 +378,7 @@ export class Cache<T> {
         if (!isStored) await this.kv.txn({ checks: [held], operations: [release] }).catch(() => {});
       }
     }
-    return { value: this.use(seen, flight.inputs), encoded: seen.encoded, validAt: seen.began };
+    return { encoded: this.use(seen, flight.inputs), validAt: seen.began };
   }
 
   /** Renews a lease, so that it ends after `maxMs` at the latest. The result stops this. */
@@ -495,7 +491,7 @@ export class Cache<T> {
   }
 
   /** Returns the value of a valid entry, and adds its tags to the inputs of a computation. */
-  private use({ encoded, tags = [], records }: Seen, inputs?: Inputs): T {
+  private use({ encoded, tags = [], records }: Seen, inputs?: Inputs): Encoded {
     inputs?.add(
       this.kv,
       this.generations(
@@ -503,7 +499,7 @@ export class Cache<T> {
         tags.map((tag) => records.get(nameOf(tag))),
       ),
     );
-    return decodeValue<T>(encoded!);
+    return encoded!;
   }
 
   private own(tags: string[]): Tag[] {
@@ -638,15 +634,9 @@ export class Cache<T> {
   }
 
   /** Returns the operations that store an entry, and end its lease. */
-  private putEntry(
-    id: string,
-    { value, metadata, isAppended }: ReturnType<typeof encodeEntry>,
-    ttlMs: bigint,
-  ) {
-    // With a record for freshness, older clients would take an appended entry for a hit.
-    const ended = isAppended ? [this.key("l", id), this.key("f", id)] : [this.key("l", id)];
+  private putEntry(id: string, { value, metadata }: ReturnType<typeof encodeEntry>, ttlMs: bigint) {
     const put = { key: this.key("e", id), value, metadata, ttlMs };
-    return [{ put }, ...ended.map((key) => ({ delete: { key } }))];
+    return [{ put }, { delete: { key: this.key("l", id) } }];
   }
 
   private touchTag(key: Buffer) {

@@ -10,7 +10,7 @@
 import { AsyncResource } from "node:async_hooks";
 import { clearTimeout, setImmediate, setTimeout } from "../../base/timers.js";
 import { Inputs } from "./inputs.js";
-import { decodeValue, type Encoded, encodeValue, isExact } from "./values.js";
+import { decodeValue, type Encoded, encodeValue } from "./values.js";
 
 /**
  * Callers that seem to have left get their attempts one after another. An open circuit breaker
@@ -23,16 +23,10 @@ let moments = 0;
 /** Returns a number that orders the events of this process. */
 export const moment = () => ++moments;
 
-/**
- * No invalidation of the value had ended before the moment `validAt`. `encoded` is absent if a copy
- * would differ from the value.
- */
-export type Result<T> = { value: T; encoded?: Encoded; validAt: number };
+/** No invalidation of the value had ended before the moment `validAt`. */
+export type Result = { encoded: Encoded; validAt: number };
 
-/** The result for a waiting caller that cannot get a copy, and has to run its own function. */
-export const NO_COPY = Symbol();
-
-type Work<T> = (flight: Flight) => Promise<Result<T>>;
+type Work = (flight: Flight) => Promise<Result>;
 
 /** An immediate failure comes before the function could get the answer to a query. */
 type Failure = "immediate" | "late";
@@ -43,7 +37,7 @@ interface Caller {
   spared?: Failure;
   /** For how many callers that seem to have left this one has waited. */
   departures: number;
-  work: Work<unknown>;
+  work: Work;
   /** The inputs of the computation that has made the call. */
   around?: Inputs;
   /** Whether the call has returned or thrown. */
@@ -64,14 +58,14 @@ export interface Flight {
   /** Set if the function of the first caller has failed. */
   failure?: Failure;
   /** Runs that function. If it never ends, it blocks the entry for `ms`, like another process. */
-  compute<T>(compute: () => T | Promise<T>, ms: number): Promise<Result<T>>;
+  compute(compute: () => unknown, ms: number): Promise<Result>;
 }
 
 export class Flights {
   private readonly running = new Map<string, Flight>();
 
-  /** The caller whose `work` runs gets the value itself, and others get copies. */
-  share<T>(name: string, began: number, work: Work<T>): Promise<T | typeof NO_COPY> {
+  /** Each caller gets its own copy of the value, also the one whose `work` runs. */
+  share<T>(name: string, began: number, work: Work): Promise<T> {
     return new Promise((resolve, reject) => {
       // The work may start later, but must see the AsyncLocalStorage of its own request.
       const bound = AsyncResource.bind(work);
@@ -112,9 +106,7 @@ export class Flights {
         setImmediate(() => (failure = "late"));
         try {
           const validAt = moment();
-          const value = await flight.inputs.collect(compute);
-          const encoded = encodeValue(value);
-          return { value, encoded: isExact(encoded, value) ? encoded : undefined, validAt };
+          return { encoded: encodeValue(await flight.inputs.collect(compute)), validAt };
         } catch (error) {
           flight.failure = failure;
           throw error;
@@ -123,10 +115,10 @@ export class Flights {
     };
     this.running.set(name, flight);
     try {
-      const { value, encoded, validAt } = await owner.work(flight);
+      const { encoded, validAt } = await owner.work(flight);
       for (const caller of flight.callers) {
         if (caller.isDone || caller.began > validAt) continue;
-        caller.resolve(caller === owner ? value : encoded ? decodeValue(encoded) : NO_COPY);
+        caller.resolve(decodeValue(encoded));
         caller.isDone = true;
       }
     } catch (error) {

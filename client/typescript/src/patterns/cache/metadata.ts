@@ -73,7 +73,7 @@ export function capturedTags(cache: string, { tags, caches, places }: Metadata) 
 
 /**
  * The own tags were read at `readMs`. An inherited tag can be newer. Metadata that is too large or
- * has places is appended to the value, and the record becomes a miss for clients that lack this.
+ * has places is appended to the value.
  */
 export function encodeEntry(
   cache: string,
@@ -96,7 +96,7 @@ export function encodeEntry(
   const isAppended = encoded.length > MAX_METADATA_BYTES || !!fields.places;
   return {
     value: Buffer.concat(isAppended ? [data, notes, encoded] : [data, notes]),
-    metadata: isAppended ? toJson({ v: 1, stale: true, appended: encoded.length }) : encoded,
+    metadata: isAppended ? toJson({ appended: encoded.length }) : encoded,
     isAppended,
   };
 }

@@ -1,9 +1,38 @@
 // The value of a cache entry: plain JSON, which every client can read, and then a line of notes.
 // The notes have the shape of the parts that JSON lacks, such as the dates in the rows of a query.
-import { isDeepStrictEqual } from "node:util";
+// An instance of a class is stored as the result of its `toJSON`, or else as its own fields.
 import { fromJson, toJson, typeOf } from "../../base/json.js";
 
 export type Encoded = { data: Buffer; notes: Buffer };
+
+/** What a cache returns for a value of the type `T`: its data, without classes and methods. */
+export type Stored<T> = unknown extends T
+  ? T
+  : T extends Date | Buffer
+    ? T
+    : T extends { toJSON(...given: never[]): infer Json }
+      ? // The models of some libraries declare only `object`, which would hide their fields.
+        Parts<object extends Json ? T : Json>
+      : Parts<T>;
+
+type Parts<T> = T extends string | number | boolean | bigint
+  ? T
+  : T extends readonly unknown[]
+    ? number extends T["length"]
+      ? Stored<T[number]>[]
+      : { [At in keyof T]: Stored<T[At]> }
+    : { [Name in keyof T as Exclude<Name, Methods<T>>]: Stored<T[Name]> };
+
+type Methods<T> = keyof {
+  [Name in keyof T as IsFunction<T[Name]> extends true ? Name : never]: unknown;
+};
+type IsFunction<T> = unknown extends T
+  ? false
+  : [T] extends [null | undefined]
+    ? false
+    : [T] extends [((...given: never[]) => unknown) | undefined]
+      ? true
+      : false;
 
 const READERS = {
   date: (text: string) => new Date(text),
@@ -29,49 +58,34 @@ export function decodeValue<T>({ data, notes }: Encoded): T {
   return restore(fromJson(data), notes.length ? fromJson<{ js?: Shape }>(notes).js : null);
 }
 
-/** Whether a hit would equal the value. */
-export function isExact(encoded: Encoded, value: unknown): boolean {
-  const hit = decodeValue(encoded);
-  return isDeepStrictEqual(hit, value, { skipPrototype: true }) && hasSameClasses(hit, value);
-}
-
-/** Compares names, because Jest gives a program another `Object` and `Array` than `fetch` uses. */
-function hasSameClasses(hit: any, value: any): boolean {
-  if (typeof hit !== "object" || !hit || Buffer.isBuffer(hit)) return true;
-  const classOf = (one: object) => Object.getPrototypeOf(one)?.constructor?.name;
-  // With fake timers, the hit or the value has the subclass ClockDate. Neo4j has another Date.
-  if (typeOf(value) === "Date" && ["Date", "ClockDate"].includes(classOf(value))) return true;
-  return (
-    classOf(hit) === classOf(value) &&
-    Object.keys(hit).every((name) => hasSameClasses(hit[name], value[name]))
-  );
-}
-
-/** What has no shape stays as it is, so that `toJson` converts or refuses it. */
-function flatten(value: any): [unknown, Shape] {
+/** What has no shape stays as it is, so that `toJson` accepts or refuses it. */
+function flatten(given: any): [unknown, Shape] {
+  const hasJson = typeof given === "object" && typeof given?.toJSON === "function";
+  const value =
+    hasJson && typeOf(given) !== "Date" && !Buffer.isBuffer(given) ? given.toJSON() : given;
+  if (value === undefined) return [null, "undefined"];
   if (typeof value === "bigint") return [`${value}`, "bigint"];
   if (Object.is(value, -0)) return [0, "-0"];
   if (typeof value !== "object" || !value) return [value, null];
   if (Buffer.isBuffer(value)) return [value.toString("base64"), "buffer"];
   if (Array.isArray(value)) {
-    const parts = Array.from(value, flatten);
-    const shapes = parts.map(([, shape]) => shape);
-    if (!shapes.some(Boolean)) return [value, null];
+    const parts = Array.from(value, (one) => flatten(one));
+    const [plain, shapes] = [parts.map(([one]) => one), parts.map(([, shape]) => shape)];
+    if (!shapes.some(Boolean)) return [plain, null];
     const isUniform = new Set(shapes.map((shape) => JSON.stringify(shape))).size === 1;
-    return [parts.map(([plain]) => plain), isUniform ? [shapes[0]] : shapes];
+    return [plain, isUniform ? [shapes[0]] : shapes];
   }
   const type = typeOf(value);
   if (type === "Date" && !Number.isNaN(+value)) return [value.toISOString(), "date"];
-  if (type !== "Object" || typeof value.toJSON === "function") return [value, null];
-  const parts = Object.entries(value).map(
-    ([name, one]) => [name, one === undefined ? [one, "undefined"] : flatten(one)] as const,
-  );
-  const shapes = parts.filter(([, [, shape]]) => shape).map(([name, [, shape]]) => [name, shape]);
+  if (type !== "Object") return [value, null];
+  const parts = Object.entries(value).map(([name, one]) => [name, ...flatten(one)] as const);
+  const shapes = parts.filter(([, , shape]) => shape).map(([name, , shape]) => [name, shape]);
+  const fields = parts.filter(([, , shape]) => shape !== "undefined");
+  // `toJson` refuses an instance that has only private fields.
+  const plain = parts.length ? Object.fromEntries(fields) : value;
   // The rows of node:sqlite have no prototype.
   const isBare = !Object.getPrototypeOf(value) || undefined;
-  if (!shapes.length && !isBare) return [value, null];
-  const plain = Object.fromEntries(parts.map(([name, [one]]) => [name, one]));
-  return [plain, { fields: Object.fromEntries(shapes), isBare }];
+  return [plain, shapes.length || isBare ? { fields: Object.fromEntries(shapes), isBare } : null];
 }
 
 function restore(plain: any, shape?: Shape): any {
