@@ -102,7 +102,7 @@ class CookieSession:
 
     def has_key(self, key: str) -> bool:
         """Whether this is the key of the cookie, or the one that the request will save."""
-        return key in (self.key, _key_of(_flask().session.sid))
+        return key == self.key or key == _key_of(_flask().session.sid)
 
     def save(self, key: str, fields: Data, ttl: float | None) -> bool:
         """Store the session at the end of the request. Return False if nothing was stored."""

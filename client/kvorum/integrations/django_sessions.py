@@ -106,7 +106,7 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
         self._modified = modified
 
     def is_empty(self) -> Any:
-        if settings.SESSION_SAVE_EVERY_REQUEST and self._session_key is not None:
+        if not self.accessed and settings.SESSION_SAVE_EVERY_REQUEST and self.session_key:
             self._get_session()  # The middleware is about to load it, and it may have ended.
         is_empty = super().is_empty()
         return _LeaveCookie() if is_empty and self._is_outdated else is_empty
@@ -218,13 +218,13 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
 
     def _save_existing(self, data: Data) -> bool:
         """Return False if the session has ended. Otherwise, the cookie may repeat its key."""
-        key, ttl, loaded = self.cache_key, self.get_expiry_age(), self._loaded
+        ttl, loaded = self.get_expiry_age(), self._loaded
         if loaded is not None and self._has_key_of(loaded):
             is_saved = loaded.save(data, ttl)
         elif self._move is not None:
             is_saved = self._save_moved(self._move, data)
         else:
-            is_saved = self._cache.replace(key, data, ttl)
+            is_saved = self._cache.replace(self.cache_key, data, ttl)
         if is_saved or loaded is None:
             return bool(is_saved)
         if self._logins.logs_in(loaded.seen, data):

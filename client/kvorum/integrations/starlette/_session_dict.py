@@ -163,15 +163,15 @@ class DictSession(RequestSession):
     async def save(self) -> None:
         """Store the changes of the dict."""
         changed, removed = self.fields.changes()
-        name, assigned = self._logins.user, self.fields.assigned()
+        name = self._logins.user
         if self.fields.is_cleared and self._token is not None:
             is_remembered = self._is_remembered or self._session is None
             await super().logout()
             self._is_remembered = is_remembered
-        is_repeated = self.fields.follows_destroy_all and user_in(assigned, name) is not None
+        is_repeated = self.fields.follows_destroy_all and user_in(self.fields.assigned(), name)
         if is_repeated and self._token is not None and await self._store.get(self._token) is None:
             # The request has ended its session, and logs in again.
-            self._session, changed = None, assigned | changed
+            self._session, changed = None, self.fields.assigned() | changed
         if not (changed or removed):
             return
         if name is not None and (user := login_value(changed, name)) is not None:
@@ -179,14 +179,15 @@ class DictSession(RequestSession):
             check_id(f"the field {name!r} of the session", user)
 
         seen = dict(self.data)
+        token = None if self._session is None else self._token
+        if token is not None and await self._save_existing(token, seen, changed, removed):
+            return
         own = _with_changes(seen, changed, removed)
         is_login = self._logins.logs_in(seen, own)
-        if self._session is not None and self._token is not None:
-            if await self._save_existing(self._token, seen, changed, removed):
-                return
+        if token is not None:
             if is_login:
                 # The fields of a user whose session has ended do not pass to the next one.
-                changed = assigned | changed if self._has_login() else own
+                changed = self.fields.assigned() | changed if self._has_login() else own
             elif self._logins.logs_out(seen, own):
                 await super().logout()
                 return

@@ -56,10 +56,13 @@ def is_set(value: object) -> bool:
 
 def login_value(data: Mapping[Any, Any], field: str) -> Any:
     """The value of a login field, or None if it is not set. An object counts by its ID."""
-    value: Any = data
-    for part in [field] if field in data else field.split("."):
-        if (value := value.get(part) if isinstance(value, Mapping) else None) is None:
-            return None
+    value: Any = data.get(field)
+    if value is None and "." in field:
+        value = data
+        for part in field.split("."):
+            value = value.get(part) if isinstance(value, Mapping) else None
+    if isinstance(value, str):
+        return value or None
     if isinstance(value, dict):
         return next((value[name] for name in ID_MEMBERS if is_set(value.get(name))), value or None)
     return value if is_set(value) else None
