@@ -64,6 +64,8 @@ nav:
       - Web frameworks:
           - web-applications.md
           - django.md
+          - celery.md
+          - replace-redis.md
           - integrations.md
           - flask.md
           - overlapping-requests.md

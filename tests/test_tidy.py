@@ -143,6 +143,9 @@ def test_private_parts_of_other_libraries_are_used_in_two_folders() -> None:
                     used.add((path.name, name))
     assert {(file, name) for file, name in used if name not in own} == {
         # The backends of these frameworks use the names too, and no public name replaces them.
+        ("backend.py", "_ensure_not_eager"),
+        ("backend.py", "_get_result_meta"),
+        ("backend.py", "_maybe_set_cache"),
         ("cachelib.py", "_normalize_timeout"),
         ("django_sessions.py", "_get_session"),  # also `_session_key` and `_cache`, which it sets
         ("records.py", "_return_value"),

@@ -9,7 +9,7 @@ import pytest
 pytestmark = pytest.mark.slow
 
 CLIENT = Path(__file__).parents[2] / "client/kvorum"
-LIBRARIES = ("starlette", "django", "cachelib", "limits", "openfeature", "opentelemetry")
+LIBRARIES = ("starlette", "django", "celery", "cachelib", "limits", "openfeature", "opentelemetry")
 
 
 def test_a_missing_library_is_an_error_that_names_the_extra() -> None:
