@@ -99,3 +99,21 @@ def query() -> bool:
     was_open = connection.connection is not None
     connection.ensure_connection()
     return was_open
+
+
+@task
+@task_options(group=lambda chat, _: chat)
+def reply(chat: int | None, text: str) -> None:
+    get_store().atomic().append("replies:", [chat, text]).commit()
+
+
+@task
+@task_options(debounce=60, max_delay=600, group=lambda chat: chat)
+def summarize(chat: int) -> int:
+    return chat
+
+
+@task
+@task_options(debounce=60, key=lambda page, _: page)
+def render(page: int, text: str) -> str:
+    return f"{page}: {text}"

@@ -33,6 +33,7 @@ from kvorum.integrations.django.tasks.testing import temporary_store
 from kvorum.integrations.shared_store import close_shared_stores
 from kvorum.patterns.permissions import prefixes
 from kvorum.patterns.sync import Queue
+from kvorum.testing import advance
 from kvorum_node.requests.shortage import Quota, Shortage
 from tests.integrations import django_site
 from tests.support.node.secured import secured_node
@@ -115,6 +116,33 @@ def value_of_a_job() -> dict[str, Any]:
     value = queue.get(job).value
     queue.delete(job)
     return value
+
+
+def test_the_tasks_of_a_group_run_in_order() -> None:
+    queue = Queue(get_store(), "tasks.default")
+    queue.pause(7)
+    for chat, text in (7, "a"), (7, "b"), (None, "c"), (7, "d"):
+        tasks.reply.enqueue(chat, text)
+    assert len(work("--group-concurrency", "2")) == 1
+    queue.resume(7)
+    work("--concurrency", "4")
+    assert [entry.value[1] for entry in get_store().list("replies:0")] == ["c", "a", "b", "d"]
+
+
+def test_a_debounced_task_runs_once_for_each_key() -> None:
+    first, other, last = (tasks.summarize.enqueue(chat) for chat in (7, 8, 7))
+    _, rendered = (tasks.render.enqueue(1, text) for text in ("draft", "final"))
+    assert (work(), fresh(last).status) == ([], "READY")
+    assert len(Queue(get_store(), "tasks.default").statistics().largest_groups) == 2
+    advance(get_store(), 61)
+    assert len(work()) == 3
+    assert [fresh(one).return_value for one in (other, last, rendered)] == [8, 7, "1: final"]
+    with pytest.raises(TaskResultDoesNotExist):
+        fresh(first)
+    with pytest.raises(InvalidTask, match="cannot have run_after"):
+        tasks.summarize.using(run_after=timezone.now())
+    with pytest.raises(kvorum.InvalidArgument, match="also pass debounce"):
+        task_options(max_delay=5)
 
 
 def test_a_task_runs_in_a_full_store(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,5 +1,6 @@
 """TypeScript adds and cancels the jobs of Python's workers."""
 
+import asyncio
 import json
 from pathlib import Path
 
@@ -8,6 +9,7 @@ import pytest
 from kvorum.patterns import Queue
 from tests.support.client.job_vectors import check_job
 from tests.support.client.jobs import finish, take
+from tests.support.client.round_trips import counting
 from tests.support.node.secured import SecuredNode
 from tests.support.sources import ROOT
 from tests.support.typescript import Thrown, both
@@ -114,6 +116,54 @@ async def test_debounce(example: Path, node: SecuredNode) -> None:
             assert (job.value, json.loads(record.metadata)["follows"]) == ("c", job.id)
         assert await finish(queue, 1) == ["e"]
         assert not await kv.list("queue:")
+
+
+async def test_a_burst_of_both_languages_leaves_one_job(example: Path, node: SecuredNode) -> None:
+    burst = f"""(async () => {{
+        let calls = 0;
+        for (const name of ['txn', 'list']) {{
+            const send = kv[name];
+            kv[name] = function (...given) {{ return calls++, send.apply(this, given); }};
+        }}
+        const call = (n) => {MAILS}.debounce(n, {{key: 'k', delayMs: 9e6}});
+        await Promise.all([...Array(250).keys()].map(call));
+        return calls;
+    }})()"""
+    async with both(example, node) as (kv, ts):
+        queue = Queue(kv, "{mails}")
+        with counting(kv) as round_trips:
+            ours = (queue.debounce(n, key="k", delay=9000) for n in range(250))
+            theirs, *_ = await asyncio.gather(ts(burst), *ours)
+        assert [job.value for job in (await queue.jobs("delayed")).jobs] == [249]
+        assert 0 < theirs + round_trips.count <= 30
+
+
+@pytest.mark.parametrize("group", [None, "chat:7%"])
+async def test_debounce_keeps_the_group_and_the_maximum(
+    example: Path, node: SecuredNode, group: str | None
+) -> None:
+    async with both(example, node) as (kv, ts):
+        queue = Queue(kv, "{mails}")
+
+        async def call(value: str, max_delay_ms: int) -> str:
+            options = f"{{key: 'k', delayMs: 9e6, maxDelayMs: {max_delay_ms}}}"
+            return await ts(f"{MAILS}.debounce(value, {options})", value=value)
+
+        first = await queue.get(await queue.debounce("a", key="k", delay=600, group=group))
+        second = await queue.get(await call("b", 600_000))
+        assert (abs(second.due_at - first.due_at).total_seconds() < 0.01, second.group) == (
+            True,
+            group,
+        )
+        due = await call("c", 0)
+        await asyncio.sleep(0.002)  # The time of the job is in the past.
+        assert await call("d", 0) == due
+        async with await take(queue) as job:
+            successor = await call("e", 600_000)
+            raise ValueError("it is not retried")
+        assert (job.value, await queue.get(due)) == ("d", None)
+        assert await queue.debounce("f", key="k", delay=600, max_delay=0) != successor
+        assert await finish(queue, 1) == ["f"]
 
 
 async def test_groups(example: Path, node: SecuredNode) -> None:

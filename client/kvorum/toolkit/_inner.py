@@ -2,6 +2,7 @@
 
 from kvorum._base.platform.clocks import monotonic
 from kvorum._base.platform.pipes import writing_output
+from kvorum._base.platform.process_stamp import PerProcess
 from kvorum._base.task_groups import gather_or_cancel, gather_to_end
 from kvorum._base.threads.together import stay_alone
 from kvorum._calls.pages import ENTRY_BYTES, paging, too_large
@@ -18,6 +19,7 @@ __all__ = [
     "Cluster",
     "Directory",
     "Memory",
+    "PerProcess",
     "borrowed",
     "differences",
     "field_names",

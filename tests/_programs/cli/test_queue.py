@@ -266,13 +266,23 @@ def test_a_command_sets_and_replaces_a_schedule(every_store: SyncKV) -> None:
     assert "either --cron or --every" in queue("schedule", MAILS, "weekly", "1").err
 
 
+def test_purge_deletes_the_waiting_jobs(every_store: SyncKV) -> None:
+    mails = sync.Queue(every_store, MAILS)
+    mails.schedule("weekly", 1, every=600_000)
+    mails.put(2)
+    mails.put(3, delay=1000, group="g")
+    assert queue("purge", MAILS).out == "deleted 2 jobs\n"
+    assert as_json("purge", MAILS) == {"deleted": 0}
+    assert [job.key for job in mails.schedules()] == ["weekly"]
+
+
 def test_groups_are_shown_paused_and_resumed(every_store: SyncKV) -> None:
     ids = [queue("put", MAILS, "1", "--group", group).out.strip() for group in "abb"]
     assert queue("pause", MAILS, "a").out == "the group 'a' is paused\n"
     assert re.search(r"b +2 +active\s+a +1 +paused", queue("status", MAILS).out)
-    assert as_json("status", MAILS)["paused_groups"] == [
-        {"name": "a", "jobs": 1, "is_paused": True}
-    ]
+    [paused] = as_json("status", MAILS)["paused_groups"]
+    assert paused == {**paused, "name": "a", "jobs": 1, "is_paused": True}
+    assert "(paused)" in queue("list").out
     assert as_json("status", MAILS, ids[0])["group"] == "a"
     assert queue("resume", MAILS, "a").out == "the group 'a' is resumed\n"
     assert "is not paused" in queue("resume", MAILS, "a").err

@@ -159,6 +159,88 @@ async def test_several_jobs_begin_in_order(memory: KV) -> None:
     assert not await memory.list("queue:")
 
 
+async def test_a_delayed_job_uses_one_place_of_its_group(memory: KV) -> None:
+    queue = Queue(memory, "q")
+    for number in range(5):
+        await queue.put(number, group="g", delay=600 if number in (0, 1, 3) else 0)
+    assert await drain(queue, group_concurrency=3) == [2]
+    await advance(memory, 601)
+    assert sorted(await drain(queue, group_concurrency=3)) == [0, 1, 3, 4]
+
+
+@pytest.mark.parametrize("change", ["none", "cancel", "pause", "delay", "delete the running one"])
+async def test_a_worker_that_finishes_a_job_admits_the_next_one(memory: KV, change: str) -> None:
+    queue = Queue(memory, "q")
+    ids = [
+        await queue.put(n, group="g", delay=600 * (n == 2 and change == "delay")) for n in range(4)
+    ]
+    async with queue.consumer() as consumer:
+        await (await consumer.take(0)).finish()
+        job = await consumer.take(0)
+        await consumer._intake._lanes[0].search.successors._groups["g"].reading
+        if change == "cancel":
+            await queue.cancel(ids[2])
+        elif change == "pause":
+            await queue.pause("g")
+        elif change == "delete the running one":
+            await queue.delete(job.id)
+        assert await job.finish()
+        is_marked = bool(await memory.list("queue:q:group:changed:"))
+        assert is_marked == (change in ("cancel", "pause", "delay"))
+    assert await drain(queue) == {"cancel": [3], "pause": [], "delay": []}.get(change, [2, 3])
+
+
+async def test_a_list_of_a_line_passes_few_finished_jobs(
+    memory: KV, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvorum.patterns.queue.groups._SPAN_ENTRIES", 4)
+    queue, carry, spans = Queue(memory, "q"), memory._backend.call, list[tuple[int, int]]()
+
+    async def call(call: Call, *, timeout_seconds: float) -> Reply:
+        ranges = [one.list.range for one in call.txn.transaction.operations]
+        lines = [one for one in ranges if b":line:" in one.start]
+        spans.extend((int(one.start[-19:]), int(one.end[-19:])) for one in lines)
+        return await carry(call, timeout_seconds=timeout_seconds)
+
+    monkeypatch.setattr(memory._backend, "call", call)
+    for count in 30, 2, 9:  # Each line of the group begins with the number 1.
+        await fill(memory, [("g", n) for n in range(count)])
+        for number in range(count):
+            spans.clear()
+            async with await take(queue) as job:
+                assert job.value == number
+                await job.finish(memory.atomic().put("result", number))
+            assert number == 0 or all(
+                number - 2 <= start and end <= count + 6 for start, end in spans
+            )
+        assert await drain(queue) == []
+        assert not await memory.list("queue:")
+
+
+async def test_waiting_times_include_paused_groups(memory: KV) -> None:
+    queue = await fill(memory, [("paused", 1)])
+    await queue.pause("paused")
+    await advance(memory, 600)
+    await queue.put(2, group="active")
+    found = await queue.statistics()
+    assert (found.oldest_seconds > 599, found.is_oldest_paused) == (True, True)
+    assert [group.oldest_seconds > 599 for group in found.largest_groups] == [False, True]
+    await queue.resume("paused")
+    assert not (await queue.statistics()).is_oldest_paused
+
+
+async def test_statistics_read_a_limited_number_of_groups(
+    memory: KV, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvorum.patterns.queue.statistics._PAGE_PLACES", 10)
+    monkeypatch.setattr("kvorum.patterns.queue.statistics._MAX_GROUPS", 20)
+    queue = await fill(memory, [("z", 0)] * 3 + [(f"g{n}", n) for n in range(100)])
+    await queue.pause("z")
+    found = await queue.statistics()
+    assert (found.waiting, found.has_more_groups, found.is_oldest_paused) == (103, True, True)
+    assert found.paused_groups == (GroupStatistics("z", 3, is_paused=True),)
+
+
 async def test_a_damaged_job_is_dead_and_its_group_goes_on(memory: KV) -> None:
     queue = Queue(memory, "q")
     job, _ = await queue.put(1, group="g"), await queue.put(2, group="g")

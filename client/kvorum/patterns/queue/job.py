@@ -113,9 +113,9 @@ class Outcome[T]:
         self.run_id: Final = attempt.run_id
         self.attempt: Final = attempt.number
         self.state: Final[State] = attempt.state or "unconfirmed"
-        """One of "finished"; "failed" and to be retried; "dead"; "released" by a worker that stops,
-        by `Postpone` or because the store is full; or "unconfirmed" by the store, so that the job
-        may run again."""
+        """One of "finished"; "failed" and to be retried, or replaced by `debounce`; "dead";
+        "released" by a worker that stops, by `Postpone` or because the store is full; or
+        "unconfirmed" by the store, so that the job may run again."""
         self.error: Final = attempt.error
         """Why the attempt has failed, or None."""
         self.seconds: Final = seconds

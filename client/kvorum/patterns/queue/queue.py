@@ -12,7 +12,7 @@ from typing import Any, Literal, overload
 from kvorum import keys, limits
 from kvorum.atomic import Atomic
 from kvorum.codecs import Codec, Typed, ValueType, codec_of, encode_value
-from kvorum.durations import Duration
+from kvorum.durations import Duration, to_milliseconds
 from kvorum.entry import Entry
 from kvorum.errors import (
     Conflict,
@@ -22,7 +22,7 @@ from kvorum.errors import (
 from kvorum.kv import KV
 from kvorum.patterns.queue.consumer import Consumer, check_limit
 from kvorum.patterns.queue.dead_jobs import OnJobs, delete_all, retry_all, revive
-from kvorum.patterns.queue.debouncing import supersede
+from kvorum.patterns.queue.debouncing import Call, debounce
 from kvorum.patterns.queue.groups import check_concurrency
 from kvorum.patterns.queue.intake import Intake, Source, Terms
 from kvorum.patterns.queue.job import Job, Outcome, job_of
@@ -206,16 +206,6 @@ class Queue[T]:
         it finishes this job (`Job.finish`).
         """
         check_partition_of_writes(self._kv, check_writes(atomic))
-        job, wait = self._new_job(value, delay, at, priority, key)
-        if group is not None:
-            job = replace(job, place=replace(job.place, area="behind", group=check_group(group)))
-        write_job(atomic, self._keys, job, delay=wait)
-        return job.place.job
-
-    def _new_job(
-        self, value: T, delay: Duration | None, at: datetime | None, priority: int, key: Id | None
-    ) -> tuple[JobRecord, timedelta | None]:
-        """Check the arguments of `put`. Return the job and its delay."""
         check_type("priority", priority, int, "an int")
         key = None if key is None else check_key(check_id("key", key))
         time = distinct(datetime.now(UTC) + moved_time(self._kv).ahead())
@@ -224,30 +214,45 @@ class Queue[T]:
         area: Area = "ready" if wait is None else "later"
         place = JobPlace(area, urgency(priority), keys.time(time), 0, new_id())
         data = encode_value(value, self._codec, self._keys.jobs + place.job)
-        return JobRecord(data, place, key), wait
+        if group is not None:
+            place = replace(place, area="behind", group=check_group(group))
+        write_job(atomic, self._keys, JobRecord(data, place, key), delay=wait)
+        return place.job
 
     async def debounce(
-        self, value: T, *, key: Id, delay: Duration, priority: int = 0, timeout: float | None = None
+        self,
+        value: T,
+        *,
+        key: Id,
+        delay: Duration,
+        max_delay: Duration | None = None,
+        priority: int = 0,
+        group: Id | None = None,
+        timeout: float | None = None,
     ) -> str:
-        """Add a job in place of the waiting one with this `key`, and return the new ID.
+        """Add a job in place of the waiting one with this `key`, and return the ID of the job.
 
-        The `delay` begins again with each call. If the job with the key is running, the new job
-        begins after that one is finished or dead. So a job always begins after the last call.
+        The `delay` begins again with each call. With `max_delay`, the job is due at the latest this
+        time after the first call, and further calls then only change its value. Without a `group`,
+        the job stays in the group of the one that it replaces.
+
+        If the job with the key is running, the new job begins after that one has ended, and that
+        one is not retried. So a job always begins after the last call.
+
+        Of concurrent calls with one store, the last one gives the value. Between processes, any of
+        the concurrent calls can give it.
 
         Raises `InvalidArgument` if the job with the key has a schedule.
         """
         key, deadline = check_key(check_id("key", key)), Deadline.of(self._kv, timeout)
-        while True:
-            job, wait = self._new_job(value, delay, None, priority, key)
-            with suppress(Conflict, UniqueViolation):  # Another process was faster.
-                atomic = self._kv.atomic()
-                if entry := await self._find(None, key, deadline):
-                    follows = await supersede(self._kv, self._keys, atomic, entry, deadline)
-                    job = replace(job, follows=follows)
-                write_job(atomic, self._keys, job, delay=wait)
-                await atomic.commit(timeout=deadline.left())
-                return job.place.job
-            await deadline.back_off()
+        call = Call(
+            encode_value(value, self._codec, key),
+            _span("delay", delay),
+            None if max_delay is None else _span("max_delay", max_delay),
+            urgency(check_type("priority", priority, int, "an int")),
+            "" if group is None else check_group(group),
+        )
+        return await debounce(self._kv, self._keys, key, call, deadline)
 
     async def pause(self, group: Id, *, timeout: float | None = None) -> bool:
         """Let workers take no job of this group until `resume`. False if it was paused already.
@@ -339,7 +344,8 @@ class Queue[T]:
         that can pass, such as an unreachable store, do not end the loop.
 
         `group_concurrency` jobs of a group may run at once, in all workers together. They begin in
-        order. Give all workers of a queue the same number.
+        order, but a job that is delayed or waits for a retry only uses one of the places. Give all
+        workers of a queue the same number.
 
         The loop ends when the event `stop` is set, also while it waits for a job.
         """
@@ -637,12 +643,16 @@ class Queue[T]:
     async def statistics(self) -> QueueStatistics:
         """Count the jobs, and find the largest and the paused groups.
 
-        The store looks at the keys of all jobs.
+        The store counts the keys of all jobs, but the call reads at most 20,000 of them.
         """
         return await read_statistics(self._kv, self._keys)
 
     def __repr__(self) -> str:
         return f"<Queue {self._keys.prefix}>"
+
+
+def _span(name: str, duration: Duration) -> timedelta:
+    return timedelta(milliseconds=to_milliseconds(name, duration) if duration else 0)
 
 
 def _sources_of[T](queues: Sequence[Queue[T]], name: str = "queues") -> list[Source[T]]:

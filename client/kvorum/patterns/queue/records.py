@@ -35,6 +35,7 @@ _MAX_GROUP_BYTES: Final = 128
 _MAX_ERROR_CHARACTERS: Final = 500
 _NEVER_MS: Final = limits.MAX_TTL_MS
 """The interval in the record of a cron job, because other clients recognize a schedule by it."""
+_DEBOUNCE_NOTES: Final = ("follows", "first_call", "last_call", "passed_key")
 _MILLISECOND: Final = timedelta(milliseconds=1)
 _CLOCK_STEP: Final = timedelta(milliseconds=16)
 _last_time = datetime.fromtimestamp(0, UTC)
@@ -62,6 +63,12 @@ class JobRecord:
     """The namespace or partition whose quota has refused the last attempt."""
     follows: str | None = None
     """The ID of a job that must be finished or dead before this one begins (debouncing.py)."""
+    first_call: str | None = None
+    """The time of the first call of `debounce` that this job stands for."""
+    last_call: str | None = None
+    """A random name of the last such call. An attempt that ends removes both fields."""
+    passed_key: str | None = None
+    """The key that `debounce` has taken away from the running job."""
 
     @classmethod
     def read(cls, entry: Entry[bytes]) -> Self:
@@ -92,7 +99,7 @@ class JobRecord:
             notes.get("first_due"),
             notes.get("refusals", 0),
             notes.get("full_namespace"),
-            notes.get("follows"),
+            *map(notes.get, _DEBOUNCE_NOTES),
         )
 
     @property
@@ -114,12 +121,13 @@ class JobRecord:
         return replace(self, refusals=0, full_namespace=None)
 
     def after(self, failure: Failure) -> Self:
+        job = replace(self, first_call=None, last_call=None, passed_key=None)
         if failure.needs_space:
-            return replace(self, refusals=self.refusals + 1, full_namespace=failure.full_namespace)
+            return replace(job, refusals=self.refusals + 1, full_namespace=failure.full_namespace)
         if not failure.counts:
-            return self.without_refusals()
+            return job.without_refusals()
         errors = (*self.errors, failure.reason[:_MAX_ERROR_CHARACTERS])
-        return replace(self.without_refusals(), errors=errors, traceback=failure.short_traceback())
+        return replace(job.without_refusals(), errors=errors, traceback=failure.short_traceback())
 
     def metadata(self) -> bytes:
         notes: dict[str, Any] = {"place": str(self.place)}
@@ -134,8 +142,7 @@ class JobRecord:
                 pass
         if self.first_due is not None:
             notes["first_due"] = self.first_due
-        if self.follows is not None:
-            notes["follows"] = self.follows
+        notes |= {name: text for name in _DEBOUNCE_NOTES if (text := getattr(self, name))}
         if self.refusals:
             notes.update(refusals=self.refusals, full_namespace=self.full_namespace)
         if self.errors:
@@ -156,7 +163,9 @@ def _check_note(name: str, value: Any) -> None:
     match name:
         case "cron" | "timezone":
             str.encode(value)
-        case "key" | "traceback" | "first_due" | "full_namespace" | "follows" if value is not None:
+        case "key" | "traceback" | "first_due" | "full_namespace" if value is not None:
+            str.encode(value)
+        case _ if name in _DEBOUNCE_NOTES and value is not None:
             str.encode(value)
         case "errors":
             "".join(value).encode()
@@ -311,15 +320,11 @@ async def free_key(kv: KV, record: str, deadline: Deadline) -> bool:
     job = JobRecord.read(entry)
     if job.schedule is not None:
         return False
-    drop_key(freeing := kv.atomic().check(record, revision=entry.revision), entry)
+    # The place of a running job has no copy that would have to change too.
+    freeing = kv.atomic().check(record, revision=entry.revision)
+    freeing.put(record, entry.value, metadata=replace(job, key=None).metadata(), type="bytes")
     await freeing.otherwise().commit(timeout=deadline.left())
     return True
-
-
-def drop_key(atomic: Atomic, entry: Entry[bytes]) -> None:
-    """Write a running job without its key. Its place has no copy that would have to change too."""
-    metadata = replace(JobRecord.read(entry), key=None).metadata()
-    atomic.put(entry.key, entry.value, metadata=metadata, type="bytes")
 
 
 def delete_job(

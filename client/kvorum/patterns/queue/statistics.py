@@ -13,6 +13,8 @@ from kvorum.patterns.queue.reports import GroupStatistics, QueueStatistics
 
 _LARGEST_GROUPS: Final = 10
 _PAGE_PLACES: Final = 1_000
+_MAX_GROUPS: Final = 2_000
+"""After so many groups, or after 20 pages, no further places are read."""
 
 
 async def read_statistics(kv: KV, queue_keys: QueueKeys) -> QueueStatistics:
@@ -33,44 +35,60 @@ async def _with_groups(
     held = await _count(kv, f"{queue_keys.holds}behind:")
     marks = kv.scan(queue_keys.paused, keys_only=True)
     paused = {mark.key.removeprefix(queue_keys.paused) async for mark in marks}
-    sizes, first = await _read_groups(kv, queue_keys)
+    sizes, first, is_complete = await _read_groups(kv, queue_keys)
+    for group in () if is_complete else paused:
+        prefix = f"{queue_keys.places}behind:{group}:"
+        page = await kv.list(prefix, limit=1, keys_only=True, count=True)
+        sizes[group] = max(sizes[group], page.count or 0)
+        first += [JobPlace.of_key(entry.key, queue_keys.places) for entry in page]
     first += (await queue_keys.read_free(kv)).free
-    oldest = _oldest_seconds(queue_keys, [one for one in first if one.group not in paused], now)
-    groups = [
-        GroupStatistics(keys.unescape(group), sizes[group], group in paused)
-        for group in sorted(sizes.keys() | paused, key=lambda group: (-sizes[group], group))
-    ]
+    oldest = {place.group: place for place in sorted(first, key=_due, reverse=True)}
+
+    def describe(group: str) -> GroupStatistics:
+        seconds = _oldest_seconds(queue_keys, [oldest[group]] if group in oldest else [], now)
+        return GroupStatistics(keys.unescape(group), sizes[group], group in paused, seconds)
+
+    names = sorted(sizes.keys() | paused, key=lambda group: (-sizes[group], group))
+    seconds = _oldest_seconds(queue_keys, first, now)
     return replace(
         plain,
         # Jobs can have moved between two counts.
         waiting=plain.waiting + waiting + max(behind - held, 0),
         delayed=plain.delayed + delayed + held,
         running=plain.running + running,
-        oldest_seconds=max(plain.oldest_seconds, oldest),
-        largest_groups=tuple(group for group in groups[:_LARGEST_GROUPS] if group.jobs),
-        paused_groups=tuple(group for group in groups if group.is_paused),
+        oldest_seconds=max(plain.oldest_seconds, seconds),
+        largest_groups=tuple(describe(name) for name in names[:_LARGEST_GROUPS] if sizes[name]),
+        paused_groups=tuple(describe(name) for name in names if name in paused),
+        is_oldest_paused=seconds > plain.oldest_seconds and min(first, key=_due).group in paused,
+        has_more_groups=not is_complete,
     )
 
 
-async def _read_groups(kv: KV, queue_keys: QueueKeys) -> tuple[Counter[str], list[JobPlace]]:
-    """Return the size of each group, and the oldest of its places that are ready or behind."""
+async def _read_groups(kv: KV, queue_keys: QueueKeys) -> tuple[Counter[str], list[JobPlace], bool]:
+    """Return the size of each group, and the oldest of its places that are ready or behind.
+
+    The last result says whether all groups were read.
+    """
     sizes, oldest = Counter[str](), dict[str, JobPlace]()
     prefix = start = queue_keys.places
-    while True:
+    effort = 0
+    while effort < _MAX_GROUPS:
         page = await kv.list(start=start, end=f"{prefix[:-1]};", limit=_PAGE_PLACES, keys_only=True)
-        for entry in page:
-            place = JobPlace.of_key(entry.key, prefix)
+        places = [JobPlace.of_key(entry.key, prefix) for entry in page]
+        for place in places:
             sizes[place.group] += 1
             if place.area in ("behind", "ready"):
                 oldest[place.group] = min(oldest.get(place.group, place), place, key=_due)
         if page.complete:
-            return sizes, list(oldest.values())
+            return sizes, list(oldest.values()), True
+        effort += max(len({place.group for place in places}), _MAX_GROUPS // 20)
         start = f"{page.entries[-1].key}\0"
-        if (last := JobPlace.of_key(page.entries[-1].key, prefix)).area == "behind":
+        if (last := places[-1]).area == "behind":
             end = f"{prefix}behind:{last.group};"  # The store counts the rest of a large group.
             rest = await kv.list(start=start, end=end, limit=1, keys_only=True, count=True)
             sizes[last.group] += rest.count or 0
             start = end
+    return sizes, list(oldest.values()), False
 
 
 async def _count_states(kv: KV, queue_keys: QueueKeys) -> tuple[int, int, int]:

@@ -27,7 +27,7 @@ from kvorum.errors import (
 from kvorum.kv import KV
 from kvorum.model import AtomicResult
 from kvorum.patterns.queue.damage import bury_record
-from kvorum.patterns.queue.debouncing import is_too_early, pause_after
+from kvorum.patterns.queue.debouncing import follows, is_too_early, pause_after
 from kvorum.patterns.queue.failures import Failure
 from kvorum.patterns.queue.full_store import refusal_of
 from kvorum.patterns.queue.job_lease import JobLease
@@ -265,10 +265,12 @@ class TakenJob:
     async def retry(self, failure: Failure, seconds: float) -> bool:
         """Let a worker take the job again after this time. False if another one has taken it.
 
-        If the next run of a scheduled job comes earlier, that run is the next attempt.
+        If the next run of a scheduled job comes earlier, that run is the next attempt. A job that
+        `debounce` has given a successor is deleted instead, because its value is outdated.
         """
         due = self._now() + timedelta(seconds=seconds)
-        job = replace(self.job.after(failure), first_due=self.job.due)
+        key = self.job.key or self.job.passed_key
+        job = replace(self.job.after(failure), key=key, first_due=self.job.due)
         attempts = self.attempt if failure.counts else self._place.attempts
         if (next_run := self._next_run(self.began)) is not None and next_run <= due:
             job, due = replace(job, first_due=None), next_run
@@ -284,9 +286,11 @@ class TakenJob:
     ) -> bool:
         try:
             return await self._end(partial(write, job))
-        except UniqueViolation:  # The job has passed its key to a newer one.
+        except UniqueViolation as error:  # The job has passed its key to a newer one.
             if job.schedule is not None:
                 raise
+            if await follows(self.kv, error.owner, self._place.job):
+                return await self._end(self._write_done)
             return await self._end(partial(write, replace(job, key=None)))
 
     async def bury(self, failure: Failure) -> bool:

@@ -377,18 +377,39 @@ class Queue[T]:
         )
 
     def debounce(
-        self, value: T, *, key: Id, delay: Duration, priority: int = 0, timeout: float | None = None
+        self,
+        value: T,
+        *,
+        key: Id,
+        delay: Duration,
+        max_delay: Duration | None = None,
+        priority: int = 0,
+        group: Id | None = None,
+        timeout: float | None = None,
     ) -> str:
-        """Add a job in place of the waiting one with this `key`, and return the new ID.
+        """Add a job in place of the waiting one with this `key`, and return the ID of the job.
 
-        The `delay` begins again with each call. If the job with the key is running, the new job
-        begins after that one is finished or dead. So a job always begins after the last call.
+        The `delay` begins again with each call. With `max_delay`, the job is due at the latest this
+        time after the first call, and further calls then only change its value. Without a `group`,
+        the job stays in the group of the one that it replaces.
+
+        If the job with the key is running, the new job begins after that one has ended, and that
+        one is not retried. So a job always begins after the last call.
+
+        Of concurrent calls with one store, the last one gives the value. Between processes, any of
+        the concurrent calls can give it.
 
         Raises `InvalidArgument` if the job with the key has a schedule.
         """
         return self._kv.run(
             lambda _: self._inner.debounce(
-                value, key=key, delay=delay, priority=priority, timeout=timeout
+                value,
+                key=key,
+                delay=delay,
+                max_delay=max_delay,
+                priority=priority,
+                group=group,
+                timeout=timeout,
             ),
             start_here=True,
         )
@@ -471,7 +492,8 @@ class Queue[T]:
         that can pass, such as an unreachable store, do not end the loop.
 
         `group_concurrency` jobs of a group may run at once, in all workers together. They begin in
-        order. Give all workers of a queue the same number.
+        order, but a job that is delayed or waits for a retry only uses one of the places. Give all
+        workers of a queue the same number.
 
         The loop ends when the event `stop` is set, also while it waits for a job.
         """
@@ -708,7 +730,7 @@ class Queue[T]:
     def statistics(self) -> QueueStatistics:
         """Count the jobs, and find the largest and the paused groups.
 
-        The store looks at the keys of all jobs.
+        The store counts the keys of all jobs, but the call reads at most 20,000 of them.
         """
         return self._kv.run(lambda _: self._inner.statistics(), start_here=True)
 

@@ -6,10 +6,11 @@ import { nonNegative, type OptionsOf, options, required, type Rest } from "../ba
 import { wrongType } from "../base/arguments.js";
 import { type Change, include } from "../calls/change.js";
 import { checkClient, type Kvorum } from "../calls/client.js";
-import { escapePart, fromJson, toJson, utf8 } from "../base/encoding.js";
+import { escapePart, fromJson, toJson, unescapePart, utf8 } from "../base/encoding.js";
 import { hasReason } from "../base/errors.js";
 import { typeOf } from "../base/json.js";
 import { indexValue } from "./shared/index-values.js";
+import { inTurn } from "./shared/turns.js";
 
 const checkKey = (key: string) => {
   if (!utf8(key).length) throw new RangeError("the key of a job cannot be empty");
@@ -41,7 +42,11 @@ const DEBOUNCE = options({
   key: required(checkKey),
   /** The job runs when this time has passed without another call. */
   delayMs: required(nonNegative),
+  /** The job is due at the latest this time after the first call. */
+  maxDelayMs: nonNegative,
   priority: integer,
+  /** Without it, the job stays in the group of the one that it replaces. */
+  group: checkGroup,
   ...CALL.fields,
 });
 const BY_KEY = options({ key: required(checkKey) });
@@ -49,10 +54,16 @@ export type JobOptions = OptionsOf<typeof JOB>;
 
 type StoredJob = NonNullable<Awaited<ReturnType<Kvorum["get"]>>>;
 /** The metadata of a job. */
-type Notes = { place: string; key?: string; every_ms?: number; follows?: string };
-type Superseding = Parameters<Kvorum["txn"]>[0] & { follows?: string };
-const NO_JOB: Superseding[] = [{}];
+type Notes = { place: string; key?: string; every_ms?: number; first_due?: string } & Debounced;
+type Debounced = { follows?: string; first_call?: string; last_call?: string };
+type Transaction = Parameters<Kvorum["txn"]>[0];
+/** A call of `debounce`. `id` is its result, when this or a later call has written a job. */
+type Call = Omit<OptionsOf<typeof DEBOUNCE>, keyof CallOptions> & { value: Buffer; id?: string };
+/** The calls with one client and key that have not returned. `name` begins their `last_call`. */
+type Burst = { name: string; calls: Set<Call> };
 
+const BURSTS = new WeakMap<object, Map<string, Burst>>();
+const MAX_PAUSE_MS = 250;
 /** The place of a job up to this size has a copy of it, which saves its worker a round trip. */
 const MAX_COPY_BYTES = 3 << 10;
 const HEADROOM = { useHeadroom: true };
@@ -83,7 +94,7 @@ export class Queue<T = unknown> {
   }
 
   private async add(value: T, { timeoutMs, signal, ...job }: OptionsOf<typeof PUT>) {
-    const { id, operations } = this.adding(value, job);
+    const { id, operations } = this.adding(toJson(value), job);
     try {
       await this.kv.txn({ operations }, { timeoutMs, signal });
       return { id, isAdded: true };
@@ -94,33 +105,91 @@ export class Queue<T = unknown> {
   }
 
   /**
-   * Adds a job in place of the waiting one with this `key`, and returns the new ID. The delay begins
-   * again. If that job is running, the new one begins after it is finished or dead.
+   * Adds a job in place of the waiting one with this `key`, and returns the ID of the job. The delay
+   * begins again. If that job is running, the new one begins after it, and it is not retried.
+   *
+   * Of concurrent calls with one client, the last one gives the value. Between processes, any of
+   * the concurrent calls can give it.
    */
   async debounce(value: T, given: OptionsOf<typeof DEBOUNCE>): Promise<string> {
-    const { timeoutMs, signal, ...job } = DEBOUNCE(given);
-    const kv = this.kv.within({ timeoutMs, signal });
-    for (;;) {
-      const record = await this.find(kv, { key: job.key });
-      for (const { checks, operations, follows } of record ? this.superseding(record) : NO_JOB) {
-        const adding = this.adding(value, job, follows);
-        const change = { checks, operations: [...(operations ?? []), ...adding.operations] };
-        try {
-          const { failedCheck } = await kv.txn(change);
-          if (failedCheck === undefined) return adding.id;
-          if (failedCheck === 0) break;
-        } catch (error) {
-          if (!hasReason(error, "UNIQUE_VIOLATION")) throw error;
-        }
-      }
+    const { timeoutMs = this.kv.timeoutMs, signal, ...job } = DEBOUNCE(given);
+    const [kv, call] = [this.kv.within({ timeoutMs, signal }), { ...job, value: toJson(value) }];
+    const name = `${this.index}:${job.key}`;
+    const bursts = BURSTS.get(kv.space) ?? new Map<string, Burst>();
+    const burst = bursts.get(name) ?? { name: newId(), calls: new Set() };
+    BURSTS.set(kv.space, bursts.set(name, burst));
+    burst.calls.add(call);
+    try {
+      return await inTurn(kv, name, () => this.complete(kv, burst, call));
+    } finally {
+      burst.calls.delete(call);
+      if (!burst.calls.size) bursts.delete(name);
     }
   }
 
-  /** The transactions that free the key of a job: for each place where it can wait, and if it runs. */
-  private superseding(record: StoredJob): Superseding[] {
+  /** Writes the newest value of the burst, which completes all of its calls. */
+  private async complete(kv: Kvorum, burst: Burst, own: Call): Promise<string> {
+    for (let attempt = 0; !own.id; attempt++) {
+      if (attempt) await kv.pause(Math.random() * Math.min(MAX_PAUSE_MS, 2 * 2 ** attempt));
+      const record = await this.find(kv, { key: own.key });
+      const calls = [...burst.calls].filter((call) => !call.id);
+      const newest = { ...calls.at(-1)!, group: calls.findLast((call) => call.group)?.group };
+      const id =
+        (await this.replace(kv, newest, burst.name + newId(), record)) ??
+        winner(burst, newest, record, await this.find(kv, { key: own.key }));
+      for (const call of calls) call.id = id;
+    }
+    return own.id;
+  }
+
+  /** Returns the ID of the job, or undefined if the record has changed or another has the key. */
+  private async replace(kv: Kvorum, call: Call, token: string, record?: StoredJob) {
+    try {
+      for (const { id, ...change } of this.replacements(call, token, record)) {
+        const { failedCheck } = await kv.txn(change);
+        if (failedCheck === undefined) return id;
+        if (failedCheck === 0) break;
+      }
+    } catch (error) {
+      if (!hasReason(error, "UNIQUE_VIOLATION")) throw error;
+    }
+  }
+
+  /** The transactions that replace a job: for each place where it can wait, and if it runs. */
+  private *replacements(
+    { value, key, delayMs, maxDelayMs = Infinity, priority, group }: Call,
+    last_call: string,
+    record?: StoredJob,
+  ): Generator<Transaction & { id: string }> {
+    const now = Date.now();
+    const adding = (
+      { checks, operations = [] }: Transaction,
+      firstMs: number,
+      follows?: string,
+    ) => {
+      const waitMs = Math.max(Math.min(delayMs, firstMs + maxDelayMs - now), 0);
+      const notes = { follows, first_call: timeOf(firstMs * 1000), last_call };
+      const added = this.adding(value, { key, delayMs: waitMs, priority, group }, notes);
+      return { id: added.id, checks, operations: [...operations, ...added.operations] };
+    };
+    if (!record) return yield adding({}, now);
+
     const { notes, unchanged, places, deleting } = this.read(record);
-    const { key: _, ...withoutKey } = notes;
-    const put = { key: record.key, value: record.value, metadata: toJson(withoutKey) };
+    const [id, part] = [idOf(notes), positionOf(notes.place).group];
+    group ??= part && unescapePart(part);
+    const firstMs = millisecondsOf(notes.first_call) || now;
+    const isDue = firstMs + maxDelayMs <= now && millisecondsOf(dueOf(notes)) <= now;
+    for (const [position, change] of deleting.entries()) {
+      if (isDue && part === (group && escapePart(group))) {
+        // Only the value changes, so that the job keeps its turn. Its place loses the copy.
+        const [metadata, indexEntries] = [toJson({ ...notes, last_call }), this.unique(key)];
+        const puts = [
+          { key: record.key, value, metadata, indexEntries },
+          { key: places[position]!, value: NULL },
+        ];
+        yield { id, checks: change.checks, operations: puts.map((put) => ({ put })) };
+      } else yield adding(change, firstMs, notes.follows);
+    }
     if (notes.follows) {
       // A worker that has taken the job too early only puts it back, so it has not begun.
       const checks = [
@@ -128,21 +197,17 @@ export class Queue<T = unknown> {
         { key: this.key(`job:${notes.follows}`), exists: true },
         { key: this.key(`dead:${notes.follows}`), exists: false },
       ];
-      deleting.push({ checks, operations: deleting[0]!.operations });
+      yield adding({ checks, operations: deleting[0]!.operations }, firstMs, notes.follows);
     }
-    return [
-      ...deleting.map((change) => ({ ...change, follows: notes.follows })),
-      {
-        checks: [unchanged, ...places.map((key) => ({ key, exists: false }))],
-        operations: [{ put }],
-        follows: notes.place.split(":").at(-1),
-      },
-    ];
+    const metadata = toJson({ ...notes, key: undefined, passed_key: key });
+    const checks = [unchanged, ...places.map((key) => ({ key, exists: false }))];
+    const put = { key: record.key, value: record.value, metadata };
+    yield adding({ checks, operations: [{ put }] }, now, id);
   }
 
   /** Adds a job in a transaction, which fails with UNIQUE_VIOLATION if a job has the `key`. */
   putTo(change: Change, value: T, ...rest: Rest<JobOptions>): string {
-    const { id, operations } = this.adding(value, JOB(...rest));
+    const { id, operations } = this.adding(toJson(value), JOB(...rest));
     include(change, this.kv, { operations });
     return id;
   }
@@ -225,12 +290,12 @@ export class Queue<T = unknown> {
   }
 
   private adding(
-    value: T,
+    value: Buffer,
     { delayMs, at, priority = 0, key, group }: JobOptions,
-    follows?: string,
+    debounced?: Debounced,
   ) {
     if (at && delayMs !== undefined) throw new TypeError("give either delayMs or at");
-    const [id, now] = [randomBytes(8).toString("hex"), Date.now()];
+    const [id, now] = [newId(), Date.now()];
     const waitMs = at ? Math.max(+at - now, 0) : (delayMs ?? 0);
     const [time, urgency] = [
       timeOf(at && waitMs ? +at * 1000 : distinct(now) + waitMs * 1000),
@@ -239,8 +304,8 @@ export class Queue<T = unknown> {
     const [part, below] = group ? [escapePart(group), "group:"] : ["", ""];
     const plain = waitMs ? `later:${time}:${urgency}` : `ready:${urgency}:${time}`;
     const place = `${group ? `behind:${part}:${time}:${urgency}:0` : plain}:0:${id}`;
-    const job = { value: toJson(value), metadata: toJson({ place, key, follows }) };
-    const indexEntries = key ? [{ index: this.index, value: utf8(key), unique: true }] : [];
+    const job = { value, metadata: toJson({ place, key, ...debounced }) };
+    const indexEntries = key ? this.unique(key) : [];
     const hasCopy = !group && job.value.length + job.metadata.length <= MAX_COPY_BYTES;
     const puts = [
       { key: this.key(`job:${id}`), ...job, indexEntries },
@@ -258,9 +323,34 @@ export class Queue<T = unknown> {
     return { id, operations: [...puts.map((put) => ({ put })), ...joining] };
   }
 
+  private unique(key: string) {
+    return [{ index: this.index, value: utf8(key), unique: true }];
+  }
+
   private key(rest: string): Buffer {
     return utf8(this.prefix + rest);
   }
+}
+
+const newId = () => randomBytes(8).toString("hex");
+const idOf = (notes: Notes) => notes.place.split(":").at(-1)!;
+
+/** The job that another process has debounced between two reads. The call counts as earlier. */
+function winner(burst: Burst, { group }: Call, seen?: StoredJob, now?: StoredJob) {
+  const [before, notes] = [seen, now].map((one) => one && fromJson<Notes>(one.metadata));
+  const call = notes?.last_call;
+  if (!call || call === before?.last_call || call.startsWith(burst.name)) return;
+  if (!group || escapePart(group) === positionOf(notes.place).group) return idOf(notes);
+}
+
+/** When a job was due first. */
+function dueOf({ first_due, place }: Notes): string | undefined {
+  return first_due ?? place.split(":")[place.startsWith("later:") ? 1 : 2];
+}
+
+/** Undoes `timeOf`. NaN for other text. */
+function millisecondsOf(time = ""): number {
+  return Date.parse(time.replace(/^(....)(..)(..T..)(..)(.{6}).*/, "$1-$2-$3:$4:$5Z"));
 }
 
 /** The escaped group of a place, and the number of its entry in the line of that group. */

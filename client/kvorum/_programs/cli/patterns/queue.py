@@ -371,6 +371,33 @@ def cancel(
 
 
 @app.command()
+def purge(
+    name: QueueArgument,
+    *,
+    as_json: JsonOption = False,
+    target: TargetOption = None,
+    namespace: NamespaceOption = None,
+    timeout: TimeoutOption = limits.DEFAULT_TIMEOUT_SECONDS,
+) -> None:
+    """Delete all waiting and delayed jobs.
+
+    Running, scheduled and dead jobs stay. If the command is interrupted, run it again.
+    """
+
+    async def work(kv: KV) -> None:
+        place = await _place(kv, name)
+        count = await Queue(place.kv, name).purge()
+        if as_json:
+            print_json({"deleted": count})
+        else:
+            print(f"deleted {view.jobs(count)}")
+        if not count and (explanation := await _explain_empty(place)):
+            console.hint(explanation)
+
+    with_store(target, namespace, timeout, work)
+
+
+@app.command()
 def pause(
     name: QueueArgument,
     group: GroupArgument,

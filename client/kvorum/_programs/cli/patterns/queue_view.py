@@ -63,9 +63,13 @@ def print_queues(queues: Sequence[tuple[Place, QueueStatistics]]) -> None:
             console.line(label(queue)),
             *(f"{count:,}" for count in (counts.waiting, counts.delayed, counts.running)),
             Text(f"{counts.dead:,}", "red" if counts.dead else ""),
-            format_duration(int(counts.oldest_seconds)) if counts.waiting else "-",
+            _oldest(counts) if counts.waiting else "-",
         )
     console.out().print(table)
+
+
+def _oldest(counts: QueueStatistics) -> str:
+    return format_duration(int(counts.oldest_seconds)) + " (paused)" * counts.is_oldest_paused
 
 
 def print_groups(counts: QueueStatistics, limit: int) -> None:
@@ -82,6 +86,8 @@ def print_groups(counts: QueueStatistics, limit: int) -> None:
     out.print(table)
     if hidden := sum(group not in groups for group in counts.paused_groups):
         out.print(f"and {hidden:,} more that are paused", style="dim")
+    if counts.has_more_groups:
+        out.print("the queue has more groups, which may be larger", style="dim")
 
 
 def row(job: JobInfo[Any]) -> list[Text]:

@@ -5,7 +5,7 @@
 Modules:
 
     framework.py  the names of `django.tasks`, or of the package django-tasks before Django 6
-    options.py    the retries and the time limit of one task
+    options.py    the retries, the time limit, the group and the debouncing of one task
     records.py    what is stored about a task, and how its status follows from that
     schedules.py  the periodic tasks in the settings
     backend.py    enqueues tasks, and reads their results

@@ -62,8 +62,8 @@ class Call:
     run_after: str | None
     enqueued_at: str | None
     """None in a schedule."""
-    options: dict[str, float] = field(default_factory=dict)
-    """The arguments of `task_options`, with times in seconds."""
+    options: dict[str, Any] = field(default_factory=dict)
+    """The limits of `task_options`, with times in seconds, and the name of the `group`."""
 
     @classmethod
     def of(cls, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Self:
@@ -75,7 +75,7 @@ class Call:
             priority=int(task.priority),
             run_after=None if task.run_after is None else task.run_after.isoformat(),
             enqueued_at=now(),
-            options=options_of(task),
+            options=options_of(task).stored(args, kwargs),
         )
 
     @classmethod

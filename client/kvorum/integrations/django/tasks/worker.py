@@ -100,7 +100,11 @@ def enqueue_run(alias: str, job: BlockingJob[Any]) -> None:
     call = replace(Call.read(job.value), run_after=as_text(job.due_at), enqueued_at=now())
     enqueuing = get_store().atomic()
     run = backend.queue(call.queue).put_to(
-        enqueuing, asdict(call), priority=call.priority, key=f"schedule:{job.id}"
+        enqueuing,
+        asdict(call),
+        priority=call.priority,
+        key=f"schedule:{job.id}",
+        group=call.options.get("group"),
     )
     try:
         job.finish(enqueuing, timeout=_STORE_SECONDS)

@@ -46,6 +46,13 @@ class Command(BaseCommand):  # type: ignore[misc]  # Django has no types
         add("queues", nargs="*", metavar="QUEUE", help="By default, all QUEUES of the backend.")
         add("--backend", default="default", metavar="ALIAS", help="A key of the setting TASKS.")
         add("-c", "--concurrency", type=int, default=1, metavar="N", help="Run N tasks at a time.")
+        add(
+            "--group-concurrency",
+            type=int,
+            default=1,
+            metavar="N",
+            help="Run N tasks of a group at a time, in all workers together.",
+        )
         add("--processes", action="store_true", help="Use child processes instead of threads.")
         add("--max-jobs-per-child", type=int, metavar="N", help="Replace a child after N tasks.")
         time("--time-limit", help="Let a task fail after this time. Only a process is ended then.")
@@ -92,6 +99,7 @@ class Command(BaseCommand):  # type: ignore[misc]  # Django has no types
                 partial(run_task, backend.alias),
                 also=others,
                 concurrency=options["concurrency"],
+                group_concurrency=options["group_concurrency"],
                 processes=options["processes"],
                 initializer=django.setup if options["processes"] else None,
                 max_jobs_per_child=options["max_jobs_per_child"],
