@@ -8,6 +8,7 @@ import pytest
 
 from kvorum import KV, InvalidArgument, Transaction
 from kvorum.patterns import BlockingJob, GroupStatistics, Job, JobState, Queue
+from kvorum.patterns.queue import groups
 from kvorum.testing import advance
 from kvorumpb.v1.kv_pb2 import Call, Reply
 from tests.support.client.jobs import fail, finish, take, worker
@@ -211,10 +212,22 @@ async def test_a_list_of_a_line_passes_few_finished_jobs(
                 assert job.value == number
                 await job.finish(memory.atomic().put("result", number))
             assert number == 0 or all(
-                number - 2 <= start and end <= count + 6 for start, end in spans
+                number - 3 <= start and end <= count + 6 for start, end in spans
             )
         assert await drain(queue) == []
         assert not await memory.list("queue:")
+
+
+@pytest.mark.parametrize("restored_jobs", [3, 12])
+async def test_a_worker_finds_the_jobs_that_a_restore_has_brought_back(
+    memory: KV, restored_jobs: int
+) -> None:
+    queue = await fill(memory, [("g", n) for n in range(restored_jobs)])
+    state = await memory.get("queue:q:group:line:g:state")
+    async with queue.consumer() as consumer:
+        later = groups._Span(state.created_revision, first=9, end=209)
+        consumer._intake._lanes[0].search._groups._spans["g"] = later
+        assert (await consumer.take(0)).value == 0
 
 
 async def test_waiting_times_include_paused_groups(memory: KV) -> None:

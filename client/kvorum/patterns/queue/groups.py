@@ -89,13 +89,14 @@ class _Span:
     """The numbers among which the first entries of a line are.
 
     A list passes the tombstones in its range. So it begins where the last one has found the first
-    entry, and it has an end: an earlier line of the group may have had much higher numbers.
+    entry, and it has an end: an earlier line of the group may have had much higher numbers. It also
+    covers the number before `first`, to notice that a restore has brought entries back.
     """
 
-    created: int = 0
+    created: int
     """The revision at which the line has begun."""
-    first: int = 1
-    end: int = 1 + _SPAN_ENTRIES
+    first: int
+    end: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,13 +195,13 @@ class Groups:
 
     async def _list_lines(self, groups: Sequence[str], limit: int) -> tuple[list[_Line], bool]:
         """Read the first entries. Also return whether any job that is behind has a delay."""
-        spans = {group: self._spans.pop(group, _Span()) for group in groups}
+        spans = {group: self._spans.pop(group, _Span(0, 1, _SPAN_ENTRIES)) for group in groups}
         lines: dict[str, _Line] = {}
         while True:
             reading = self._kv.atomic().list(f"{self._keys.holds}behind:", limit=1, keys_only=True)
             for group, span in spans.items():
                 line = self._keys.line(group)
-                start, end = f"{line}{span.first:019}", f"{line}{span.end:019}"
+                start, end = f"{line}{span.first - 1:019}", f"{line}{span.end:019}"
                 reading.list(start=start, end=end, limit=limit, type="bytes")
                 reading.get(f"{line}state", type="bytes")
                 reading.get(self._keys.paused + group, type="bytes")
@@ -208,13 +209,14 @@ class Groups:
             read, spans = zip(spans.items(), batched(results, 3, strict=True), strict=True), {}
             for (group, span), (page, state, pause) in read:
                 created, last = _extent(state)
-                if span.first > 1 and span.created != created:
+                found = _line_of(group, page, state, pause)
+                first = found.members[0].number if found.members else last + 1
+                if span.first > 1 and (span.created != created or first < span.first):
                     spans[group] = _Span(created, 1, last + _SPAN_ENTRIES)
                 elif page.complete and last >= span.end:
                     spans[group] = _Span(created, span.first, last + _SPAN_ENTRIES)
                 else:
-                    lines[group] = found = _line_of(group, page, state, pause)
-                    first = found.members[0].number if found.members else last + 1
+                    lines[group] = found
                     self._remember(group, created, first)
             if not spans:
                 return [lines[group] for group in groups], bool(delays.entries)

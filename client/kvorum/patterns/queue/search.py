@@ -121,8 +121,8 @@ class Search:
         self._lease_seconds = lease_seconds
         async with self._reading:
             try:
-                if (error := self._error) is not None:
-                    self._error = None
+                error, self._error = self._error, None
+                if error is not None and will_wait:
                     raise error
                 await (self._prepare_to_wait() if will_wait else self._read_if_needed())
             except KvorumError as error:
