@@ -58,6 +58,7 @@ BENCHMARKS = {
     "streams --rounds 1 --seconds 0.05 --readers 3 --length 200": {"case", "servers_cpu_us"},
     "group-send --rounds 1 --seconds 0.05 --sockets 3": {"case", "servers_cpu_us"},
     "stalls --scale 0.005": {"case", "longest_ms", "total_ms", "errors"},
+    "job-workers --workers 2 --jobs 2": {"calls", "nodes_cpu_ms", "start_p50_ms"},
     "job-groups --rounds 1 --jobs 5 --size 5": {"per_second"},
     "soak --minutes 0.02 --megabytes 1 --clients 2 --rate 10": {"open_files", "visits"},
 }
