@@ -105,7 +105,8 @@ test: $(call with,test)  ## Run the tests that are not marked as slow, with WORK
 RELEASE_TESTS := tests/e2e/failures/test_history_gives_way.py \
 	tests/libraries/large tests/sim/test_mutants.py tests/bench/test_benchmarks.py \
 	tests/kubernetes/test_operations.py tests/e2e/local/test_install.py \
-	tests/e2e/web/test_web_servers.py tests/e2e/failures/test_large_values.py tests/e2e/connections/test_java.py
+	tests/e2e/web/test_web_servers.py tests/e2e/web/test_live_updates.py \
+	tests/e2e/failures/test_large_values.py tests/e2e/connections/test_java.py
 
 test-slow: $(call with,test-all)  ## Run the tests that are marked as slow, except those of test-release [ONLY=tests/node]
 	$(BIN)/python -m pytest $(PYTEST_OPTIONS) --durations=20 -m slow $(RELEASE_TESTS:%=--ignore %) $(ONLY)

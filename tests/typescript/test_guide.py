@@ -83,9 +83,9 @@ async def test_each_seat_is_sold_once(site: Path, empty_cluster: LocalCluster) -
                     field, _, text = line.partition(": ")
                     if field == "id":
                         headers["last-event-id"] = text
-                    elif field == "data":
+                    elif field == "data" and text != "null":
                         seats.append(json.loads(text)["seat"])
-                    elif len(seats) >= goal:
+                    elif not line and len(seats) >= goal:
                         break
         return seats
 

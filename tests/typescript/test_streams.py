@@ -1,6 +1,8 @@
 """Writers and readers in TypeScript and in Python share streams."""
 
 import asyncio
+from contextlib import suppress
+from datetime import datetime
 from pathlib import Path
 from random import Random
 
@@ -9,12 +11,14 @@ import pytest
 import kvorum
 from kvorum import StreamFailed
 from kvorum._programs.local_cluster.cluster import LocalCluster
+from kvorum.integrations.sse import server_sent_events
 from kvorum.patterns import Stream
 from kvorum.patterns.stream.layout import prefix_of
 from tests.support.cluster import lasting_nodes as shared
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.node.secured import SecuredNode
 from tests.support.typescript import Thrown, both, connected
+from tests.support.web.events import parse_events
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -98,7 +102,10 @@ async def test_the_end_and_the_failure_of_a_writer(example: Path, node: SecuredN
                         await ts("entries.next()")
                     for record in saved:
                         await kv.put(record.key, record.value)
-            assert await ts("entries.next()") == {"done": True}
+            if name == "ended":
+                assert await ts("entries.next()") == {"done": True}
+        with pytest.raises(Thrown, match="STREAM_FAILED"):  # A failure never turns into an end.
+            await ts("entries.next()")
 
         # A reader that leaves does not wait for the next entry.
         await ts("void (globalThis.entries = new Stream(kv, 'idle').read())")
@@ -164,3 +171,117 @@ async def test_all_readers_agree_while_leaders_are_killed(
     assert sorted(entry[0] for entry in first) == sorted(written)
     for writer in range(8):
         assert [n for _, (who, n) in first if who == writer] == list(range(each))
+
+
+async def test_a_reader_keeps_its_position(example: Path, node: SecuredNode) -> None:
+    restless = """(async () => {
+        const [reader, found] = [new Stream(kv, 'many').read(), []];
+        const random = (limit) => (seed = (seed * 48271) % 2147483647) % limit;
+        for (;;) {
+            const signal = random(2) ? AbortSignal.timeout(random(3)) : undefined;
+            try {
+                const entry = await reader.receive({timeoutMs: random(3), signal});
+                if (entry) found.push(entry.value);
+            } catch (error) {
+                if (error.reason === 'STREAM_ENDED') return found;
+                if (!signal?.aborted) throw error;
+            }
+        }
+    })()"""
+    async with both(example, node) as (kv, ts), asyncio.timeout(DEADLINE_SECONDS):
+        readers = asyncio.gather(*(ts(restless, seed=seed) for seed in (1, 2, 3)))
+        async with Stream(kv, "many").writer() as out:
+            for value in range(100):
+                await out.append(value)
+                await asyncio.sleep(0.002)
+        assert await readers == [[*range(100)]] * 3
+
+        chat = Stream(kv, "chat", ttl=3600)
+        assert await ts("new Stream(kv, 'chat').info()") is None
+        with pytest.raises(Thrown, match="STREAM_NOT_FOUND"):
+            await ts("new Stream(kv, 'chat').read({mustExist: true}).begin()")
+        await ts("new Stream(kv, 'chat').create()")
+        assert (await chat.info()).length == 0
+        await chat.append("old")
+        reading = "new Stream(kv, 'chat').read({fromEnd: true, mustExist: true}).begin()"
+        await ts(f"void (globalThis.reader = await {reading})")
+        bad = await Stream(kv, "chat", type="bytes").append(b"no JSON")
+        await chat.append("new")
+        await kv.compact(await kv.put("other", 1))
+        with pytest.raises(Thrown, match=f"in the entry {bad}"):
+            await ts("(await reader.receive()).value")
+        assert await ts("(await reader.receive()).value") == "new"
+        assert await ts("reader.receive({timeoutMs: 10})") is None
+        assert await ts("(await new Stream(kv, 'chat').last(2))[1].value") == "new"
+        info = await ts("new Stream(kv, 'chat').info()")
+        assert (info["length"], info["appended"], info["status"]) == (3, 3, "open")
+        assert datetime.fromisoformat(info["expiresAt"]) == (await chat.info()).expires_at
+        await chat.delete()
+        for _ in range(2):
+            with pytest.raises(Thrown, match="STREAM_NOT_FOUND"):
+                await ts("reader.next()")
+
+
+@pytest.mark.parametrize("count", [1, 10_100])
+async def test_a_writer_begins_a_failed_stream_again(
+    example: Path, node: SecuredNode, count: int
+) -> None:
+    failing = """new Stream(kv, 's').write(async (out) => {
+        for (let n = 0; n < count; n++) await out.append(n);
+        throw new Error('the model has failed');
+    })"""
+    async with both(example, node) as (kv, ts), asyncio.timeout(DEADLINE_SECONDS):
+        with pytest.raises(Thrown, match="the model"):
+            await ts(failing, count=count)
+        [old] = await Stream(kv, "s").last(1)
+        await ts("new Stream(kv, 's').write((out) => out.append('new'))")
+        assert [entry.value async for entry in Stream(kv, "s").read()] == ["new"]
+        assert len(await kv.list()) == 2
+        with pytest.raises(Thrown, match="STREAM_GAP"):
+            await ts(TAKE, name="s", after=old.id, count=1)
+
+
+async def test_close_lets_the_stream_of_a_writer_fail(example: Path, node: SecuredNode) -> None:
+    async with both(example, node) as (kv, ts):
+        await ts("void (await new Stream(kv, 's').writer({leaseMs: 3_600_000}))")
+        await ts("kv.close()")
+        assert (await Stream(kv, "s").info()).status == "failed"
+
+
+async def test_both_languages_send_the_same_events(example: Path, node: SecuredNode) -> None:
+    async def next_events(count: int) -> list[str]:
+        text = ""
+        while len(parse_events(text)) < count:
+            text += await ts("Buffer.from((await body.read()).value).toString()")
+        return [event.get("event") or event["data"] for event in parse_events(text)]
+
+    async def compare(last_id: str | None) -> None:
+        body, headers = server_sent_events(stream, last_id, must_exist=True)
+        text = b"".join([chunk async for chunk in body]).decode()
+        assert await ts(f"{respond}.text()", id=last_id) == text
+        lowered = {name.lower(): value for name, value in headers.items()}
+        assert await ts(f"Object.fromEntries({respond}.headers)", id=last_id) == lowered
+
+    module = "(await import('../integrations/server-sent-events.js'))"
+    respond = f"{module}.serverSentEvents(new Stream(kv, 's'), id, {{mustExist: true}})"
+    async with both(example, node) as (kv, ts), asyncio.timeout(DEADLINE_SECONDS):
+        stream = Stream(kv, "s")
+        await compare(None)
+        await stream.create()
+        quick = respond.replace("{must", "{heartbeatMs: 10, must")
+        await ts(f"void (globalThis.body = {quick}.body.getReader())", id=None)
+        assert await next_events(1) == ["reset"]
+        assert await ts("Buffer.from((await body.read()).value).toString()") == ":\n\n"
+        with suppress(ZeroDivisionError):
+            async with stream.writer() as out:
+                await out.append("half")
+                raise ZeroDivisionError
+        assert await next_events(2) == ['"half"', "failed"]
+        [old] = await stream.last(1)
+        async with stream.writer() as out:
+            first = await stream.append("a\n\nevent: end\r")
+            await Stream(kv, "s", type="bytes").append(b"no JSON")
+            assert (await next_events(3))[::2] == ["reset", "unreadable"]
+            assert await ts("Promise.all([body.cancel(), body.read()])") == [None, {"done": True}]
+        for last_id in (None, first, old.id, "x"):
+            await compare(last_id)

@@ -37,10 +37,13 @@ export { page } from "./patterns/pagination.js";
 export { type JobOptions, Queue } from "./patterns/queue.js";
 export { RateLimiter } from "./patterns/rate-limiter.js";
 export { SessionStore } from "./patterns/sessions.js";
-export { Stream, type StreamEntry } from "./patterns/stream/stream.js";
+export type { StreamEntry } from "./patterns/stream/entries.js";
+export type { StreamReader } from "./patterns/stream/reader.js";
+export { Stream, type StreamInfo } from "./patterns/stream/stream.js";
 export type { StreamWriter } from "./patterns/stream/writer.js";
 export type { Transaction } from "./calls/transaction.js";
 export { outsideTransaction } from "./base/transaction-guard.js";
+export { type EventResponse, serverSentEvents } from "./integrations/server-sent-events.js";
 export { rateLimitStore } from "./integrations/rate-limit-store.js";
 export type { KeyChange, Revision, Watch, WatchOptions } from "./calls/watch.js";
 

@@ -136,13 +136,8 @@ class StreamWriter[T]:
             raise self._error
 
     async def _begin(self, lease: Lease) -> None:
-        """Become the owner. The same transaction replaces a failed stream by an empty one."""
-        failed: Entry[bytes] | None = None
         while True:
             change = self._kv.atomic().check(lease.key, exists=False)
-            if failed is not None:
-                change.check(failed.key, revision=failed.revision).delete(failed.key)
-                change.delete_range(**self._entries_of(failed))
             lease.write_to(change.append(self._prefix, **self._options, status="writing"))
             try:
                 await change.commit()
@@ -150,29 +145,33 @@ class StreamWriter[T]:
                 state, status, _ = await read_state(self._kv, self._prefix)
                 if status == "ended":
                     raise
-                failed = state if status == "failed" else None
-            except RangeTooLarge:
-                if failed is None:
-                    raise
-                await self._delete_entries(failed)
-            except Conflict as error:
-                if error.key == lease.key:
-                    raise
-                failed = None
+                if state is not None and status == "failed":
+                    with suppress(Conflict):  # Another writer was faster.
+                        await self._replace(state)
             else:
                 return
 
-    async def _delete_entries(self, failed: Entry[bytes]) -> None:
-        """Delete the entries of a failed stream in parts, unless its state changes."""
-        while True:
-            change = self._kv.atomic().check(failed.key, revision=failed.revision)
-            change.delete_range(**self._entries_of(failed), limit=_BATCH_ENTRIES).otherwise()
-            if not any((await change.commit()).results):
-                return
+    async def _replace(self, failed: Entry[bytes]) -> None:
+        """Replace a failed stream by an empty one. Readers with `must_exist` always find either."""
 
-    def _entries_of(self, state: Entry[bytes]) -> dict[str, Any]:
-        start = entry_key(self._prefix, numbers_of(state).start)
-        return {"start": start, "end": self._prefix + "1"}
+        def unless_changed() -> Atomic:
+            return self._kv.atomic().check(failed.key, revision=failed.revision)
+
+        start = entry_key(self._prefix, numbers_of(failed).start)
+        # A deletion skips an expired owner that is still stored. The put reports its expiry.
+        change = unless_changed().put(self._prefix + OWNER, b"", type="bytes")
+        change.delete_range(start=start, end=failed.key + "\0").append(
+            self._prefix, **self._options
+        )
+        with suppress(RangeTooLarge):
+            await change.commit()
+            return
+        has_entries = True
+        while has_entries:
+            part = unless_changed().delete_range(
+                start=start, end=self._prefix + "1", limit=_BATCH_ENTRIES
+            )
+            [has_entries] = (await part.commit()).results
 
     async def _send(self, lease: Lease) -> None:
         try:

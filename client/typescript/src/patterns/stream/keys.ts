@@ -55,6 +55,18 @@ export class StreamKeys {
     return Number(key.toString("latin1", this.prefix.length));
   }
 
+  failed() {
+    return clientError("STREAM_FAILED", `the writer of ${this.shown} has failed before its end`);
+  }
+
+  notFound() {
+    return clientError("STREAM_NOT_FOUND", `${this.shown} does not exist, or has expired`);
+  }
+
+  lost(number: number) {
+    return this.gap(`has lost its entry ${number}`);
+  }
+
   gap(what: string) {
     return clientError("STREAM_GAP", `${this.shown} ${what}`);
   }

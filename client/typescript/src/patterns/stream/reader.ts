@@ -1,88 +1,169 @@
-// Lists the stored entries of a stream at the revision of its state, and watches from there on.
+// Returns the entries of a stream, and keeps its position.
+//
+// A caller only waits for the step that fetches the next record. The step continues if the caller
+// leaves, and its result waits for the next call.
+import { CALL, nonNegative, type OptionsOf, options } from "../../base/arguments.js";
+import { clientError, hasReason } from "../../base/errors.js";
+import { following } from "../../base/signals.js";
+import { clearTimeout, MAX_TIMER_MS, setTimeout } from "../../base/timers.js";
 import type { Kvorum } from "../../calls/client.js";
-import { utf8 } from "../../base/encoding.js";
-import { clientError } from "../../base/errors.js";
-import type { Record as StoredRecord } from "../../generated/kvorumpb/v1/command.js";
-import { type Position, type Stored, type StreamKeys, stateOf } from "./keys.js";
+import { type EntryType, type StreamEntry, streamEntry } from "./entries.js";
+import type { StreamKeys } from "./keys.js";
+import { type Cursor, follow } from "./records.js";
 
-type Records = AsyncGenerator<[record: Stored, number: number], void>;
+const RECEIVE = options({
+  /** How long to wait for an entry. The default is no limit. */
+  timeoutMs: nonNegative,
+  /** Ends this wait with an error, but not the reader. */
+  signal: CALL.fields.signal,
+});
 
-/** Yields the records after a position, until the end of the stream. Can throw COMPACTED. */
-export async function* follow(
-  client: Kvorum,
-  keys: StreamKeys,
-  after: Position | undefined,
-  signal: AbortSignal,
-): Records {
-  const kv = client.within({ signal });
-  const range = { start: keys.owner, end: Buffer.concat([keys.state, Buffer.of(0)]) };
-  const { records, revision } = await kv.list({ range });
-  const state = records.find(({ key }) => key.equals(keys.state));
-  if (state) yield* stored(kv, keys, state, after, revision);
-  else if (after) throw keys.gap("has expired or was deleted, so it cannot continue after an ID");
-  let status = state ? stateOf(state).status : "open";
-  const hasOwner = records.some(({ key }) => key.equals(keys.owner));
-  if (status === "open" || (status === "writing" && hasOwner)) {
-    const prefix = `${keys.prefix}`;
-    const watch = client.watch<Buffer>({ prefix, since: revision, type: "bytes", signal });
-    for await (const { changes } of watch.revisions()) {
-      let hasLostOwner = false;
-      for (const { key: name, value, revision } of changes) {
-        const key = utf8(name);
-        if (key.equals(keys.owner)) hasLostOwner = !value && status === "writing";
-        else if (!value) continue;
-        else if (key.equals(keys.state)) status = stateOf({ key, value, revision }).status;
-        else yield [{ key, value, revision, updateTimeMs: watch.logTimeMs }, keys.numberOf(key)];
+/** No entry can follow an error with one of these reasons. */
+const FINAL = ["STREAM_ENDED", "STREAM_FAILED", "STREAM_GAP", "STREAM_NOT_FOUND"];
+
+/**
+ * Returns the stored entries of a stream, and then each new one. After a timeout or an outage, the
+ * next call continues with the next entry. Leaving a loop closes the reader.
+ */
+export class StreamReader<T = unknown>
+  implements AsyncIterableIterator<StreamEntry<T>, void>, AsyncDisposable, Disposable
+{
+  private readonly closed = new AbortController();
+  private readonly waiters = new Set<() => void>();
+  /** Aborts with `close`, or with the signal of `read`. */
+  private stop?: AbortController;
+  private records?: ReturnType<typeof follow>;
+  private isFetching = false;
+  private hasBegun = false;
+  private entry?: StreamEntry<T>;
+  private failure?: { error: unknown; isFinal: boolean };
+
+  /** Only for `Stream`. */
+  constructor(
+    private readonly kv: Kvorum,
+    private readonly keys: StreamKeys,
+    private readonly cursor: Cursor,
+    private readonly type: EntryType,
+    private readonly signal?: AbortSignal,
+  ) {}
+
+  /** With `fromEnd`, the reader gets all entries from now on. The first wait also begins it. */
+  async begin(): Promise<this> {
+    while (!this.hasBegun) {
+      this.throwFailure();
+      await this.fetched();
+    }
+    return this;
+  }
+
+  /**
+   * Returns the next entry, or undefined if none arrives within `timeoutMs`. After the last entry
+   * of a complete stream, it throws an error with the reason STREAM_ENDED.
+   */
+  async receive(given?: OptionsOf<typeof RECEIVE>): Promise<StreamEntry<T> | undefined> {
+    const { timeoutMs = Infinity, signal } = RECEIVE(given);
+    let [isLate, timer]: [boolean, NodeJS.Timeout?] = [false];
+    const wake = () => this.wakeAll();
+    try {
+      for (signal?.addEventListener("abort", wake); ; await this.fetched()) {
+        if (signal?.aborted) throw following(signal).signal.reason;
+        if (this.closed.signal.aborted) throw clientError("CLOSED", "this reader is closed");
+        if (this.signal?.aborted) throw following(this.signal).signal.reason;
+        const { entry } = this;
+        this.entry = undefined;
+        if (entry) return entry;
+        this.throwFailure();
+        if (isLate) return undefined;
+        if (timeoutMs > MAX_TIMER_MS) continue;
+        timer ??= setTimeout(() => {
+          isLate = true;
+          wake();
+        }, timeoutMs);
       }
-      if (hasLostOwner || status === "ended") break;
+    } finally {
+      clearTimeout(timer);
+      signal?.removeEventListener("abort", wake);
     }
   }
-  if (status === "ended") return;
-  throw clientError("STREAM_FAILED", `the writer of ${keys.shown} has failed before its end`);
-}
 
-/** The list has the bounds of the state. Otherwise it would pass all trimmed entries on the node. */
-export async function newest(kv: Kvorum, keys: StreamKeys, count: number) {
-  const { record, revision } = await kv.read({ key: keys.state });
-  const { first, last } = record ? stateOf(record) : { first: 1, last: 0 };
-  const start = Math.max(first, last - count + 1);
-  if (start > last) return [];
-  const range = { start: keys.entry(start), end: keys.entry(last + 1) };
-  const { records } = await kv.listWhole({ range, revision, pageSize: count });
-  return Array.from({ length: last - start + 1 }, (_, i): [Stored, number] => {
-    if (records[i]?.key.equals(keys.entry(start + i))) return [records[i], start + i];
-    throw keys.gap(`has lost its entry ${start + i}`);
-  });
-}
-
-/** The record at the position proves that the ID is of this stream. */
-async function* stored(
-  kv: Kvorum,
-  keys: StreamKeys,
-  state: StoredRecord,
-  after: Position | undefined,
-  revision: bigint,
-): Records {
-  const { first, last } = stateOf(state);
-  const foreign = () =>
-    keys.gap("has no entry with this ID, which is of an earlier or another one");
-  if (after && after.number > last) throw foreign();
-  if (after && after.number < first) {
-    if (after.revision < state.createdRevision || after.revision > state.revision) throw foreign();
-    if (after.number < first - 1) throw keys.gap("has lost the next entries, because of maxLength");
-  }
-  let expected = Math.max(after?.number ?? first, first);
-  const range = { start: keys.entry(expected), end: keys.entry(last + 1) };
-  for (let pageToken = ""; expected <= last;) {
-    const page = await kv.list({ range, revision, pageToken });
-    for (const record of page.records) {
-      if (keys.numberOf(record.key) !== expected) throw keys.gap(`has lost its entry ${expected}`);
-      if (expected !== after?.number) yield [record, expected];
-      else if (record.revision !== after.revision || record.updateTimeMs !== after.timeMs)
-        throw foreign();
-      expected++;
+  /** For loops. Use `receive` for a timeout: a call of `next` that loses a race takes an entry. */
+  async next(): Promise<IteratorResult<StreamEntry<T>, void>> {
+    try {
+      return { done: false, value: (await this.receive())! };
+    } catch (error) {
+      if (!this.closed.signal.aborted && !hasReason(error, "STREAM_ENDED")) throw error;
+      return { done: true, value: undefined };
     }
-    pageToken = page.nextPageToken;
-    if (!pageToken && expected <= last) throw keys.gap(`has lost its entry ${expected}`);
+  }
+
+  async return(): Promise<IteratorResult<StreamEntry<T>, void>> {
+    this.close();
+    return { done: true, value: undefined };
+  }
+
+  /** `Readable.from` calls this when its destination fails. */
+  async throw(error: unknown): Promise<never> {
+    this.close();
+    throw error;
+  }
+
+  [Symbol.asyncIterator](): this {
+    return this;
+  }
+
+  /** Ends the reader and its watch. Its loop ends without an error. */
+  close(): void {
+    this.closed.abort();
+    this.wakeAll();
+  }
+
+  /** Closes the reader at the end of a block with `using`. */
+  [Symbol.dispose](): void {
+    this.close();
+  }
+
+  /** Closes the reader at the end of a block with `await using`. */
+  async [Symbol.asyncDispose](): Promise<void> {
+    this.close();
+  }
+
+  private throwFailure(): void {
+    const { failure } = this;
+    if (!failure) return;
+    if (!failure.isFinal) this.failure = undefined;
+    throw failure.error;
+  }
+
+  /** Waits until the next step has ended, or until a caller must stop waiting. */
+  private fetched(): Promise<void> {
+    if (!this.isFetching) void this.fetch();
+    return new Promise((resolve) => this.waiters.add(resolve));
+  }
+
+  private wakeAll(): void {
+    for (const wake of this.waiters) wake();
+    this.waiters.clear();
+  }
+
+  private async fetch(): Promise<void> {
+    this.isFetching = true;
+    const { signal } = (this.stop ??= following(this.closed.signal, this.signal));
+    try {
+      const { value } = await (this.records ??= follow(
+        this.kv,
+        this.keys,
+        this.cursor,
+        signal,
+      )).next();
+      this.hasBegun = true;
+      if (value) this.entry = streamEntry(...value, this.type);
+    } catch (error) {
+      const isFinal = signal.aborted || FINAL.some((reason) => hasReason(error, reason));
+      if (!hasReason(error, "COMPACTED")) this.failure = { error, isFinal };
+      this.stop.abort();
+      this.records = this.stop = undefined;
+    }
+    this.isFetching = false;
+    this.wakeAll();
   }
 }

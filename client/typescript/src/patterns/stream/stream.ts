@@ -1,6 +1,7 @@
 // Streams: entries in one order, which any process can append, read and follow.
 // docs/patterns/protocol.md has the keys and the steps.
 import {
+  boolean,
   CALL,
   type CallOptions,
   callable,
@@ -12,22 +13,16 @@ import {
 } from "../../base/arguments.js";
 import { type Change, include } from "../../calls/change.js";
 import { checkClient, type Kvorum } from "../../calls/client.js";
-import {
-  decode,
-  encode,
-  MAX_PAGE_RECORDS,
-  prefixRange,
-  toJson,
-  valueType,
-} from "../../base/encoding.js";
+import { encode, MAX_PAGE_RECORDS, prefixRange, toJson, valueType } from "../../base/encoding.js";
 import { hasReason } from "../../base/errors.js";
-import { following } from "../../base/signals.js";
-import { idOf, parseId, positionOf, type Stored, StreamKeys, stateOf } from "./keys.js";
-import { follow, newest } from "./reader.js";
+import { type StreamEntry, streamEntry } from "./entries.js";
+import { idOf, StreamKeys, stateOf } from "./keys.js";
+import { StreamReader } from "./reader.js";
+import { newest, readState } from "./records.js";
 import { StreamWriter } from "./writer.js";
 
 const OPTIONS = options({
-  /** The whole stream expires this long after its last append. */
+  /** The whole stream expires this long after its last append. An append without it removes the expiry. */
   ttlMs: positive,
   /** An append deletes the oldest entries beyond this number. */
   maxLength: positive,
@@ -36,7 +31,11 @@ const OPTIONS = options({
 const READ = options({
   /** The ID of the last entry that the caller has. Without it, reading begins with the oldest. */
   after: expecting<string | null>("text", (id) => id === null || typeof id === "string"),
-  /** The loop throws when this signal aborts. */
+  /** Without `after`, leaves out the entries that exist when the reader begins. */
+  fromEnd: boolean,
+  /** Throws with the reason STREAM_NOT_FOUND if the stream does not exist, instead of waiting. */
+  mustExist: boolean,
+  /** The reader throws from the moment at which this signal aborts. */
   signal: CALL.fields.signal,
 });
 const WRITER = options({
@@ -44,8 +43,16 @@ const WRITER = options({
   leaseMs: positive,
 });
 
-/** Pass the `id` to `read` to continue after this entry. */
-export type StreamEntry<T> = { id: string; value: T };
+export type StreamInfo = {
+  /** The number of stored entries. */
+  length: number;
+  /** The number of all entries, including the trimmed ones. */
+  appended: number;
+  /** A stream is "open" until it gets a writer. */
+  status: "open" | "writing" | "ended" | "failed";
+  updatedAt: Date;
+  expiresAt?: Date;
+};
 
 /** All readers get the same entries in the same order, each one once. Appends never conflict. */
 export class Stream<T = unknown> {
@@ -70,6 +77,12 @@ export class Stream<T = unknown> {
     return idOf({ revision, timeMs: logTimeMs, number: Number(results[0].append!.last) });
   }
 
+  /** Creates the stream without entries, unless it exists. Readers with `mustExist` then wait. */
+  async create(...rest: Rest<CallOptions>): Promise<void> {
+    const checks = [{ key: this.keys.state, exists: false }];
+    await this.kv.within(...rest).txn({ checks, operations: [{ append: this.appending([]) }] });
+  }
+
   /** Appends with the commit of `kv.atomic()` or `kv.transaction()`. */
   appendTo(change: Change, value: T): void {
     include(change, this.kv, { operations: [{ append: this.appending([this.encode(value)]) }] });
@@ -83,7 +96,7 @@ export class Stream<T = unknown> {
     for (;;) {
       try {
         const records = await newest(kv, this.keys, count);
-        return records.map(([record, number]) => this.entryOf(record, number));
+        return records.map(([record, number]) => streamEntry(record, number, this.options.type));
       } catch (error) {
         if (!hasReason(error, "COMPACTED")) throw error;
       }
@@ -91,28 +104,28 @@ export class Stream<T = unknown> {
   }
 
   /**
-   * Yields the stored entries after an ID, and then each new one, until a writer ends the stream.
+   * Returns a reader of the stored entries, and then of each new one, until a writer ends the stream.
    * If entries after the ID are gone, the reason of the error is STREAM_GAP. If the writer has
    * failed, it is STREAM_FAILED, after the stored entries.
    */
-  read(given?: OptionsOf<typeof READ>): AsyncGenerator<StreamEntry<T>, void> {
-    const { after, signal } = READ(given);
-    const left = new AbortController();
-    const loop = this.entries(after, left.signal, signal);
-    // A generator queues `return` and `throw` behind a `next` that waits for an entry.
-    const [finish, fail] = [loop.return.bind(loop), loop.throw.bind(loop)];
-    const leaving =
-      <A, R>(end: (argument: A) => R) =>
-      (argument: A) => {
-        left.abort();
-        return end(argument);
-      };
-    return Object.assign(loop, { return: leaving(finish), throw: leaving(fail) });
+  read(given?: OptionsOf<typeof READ>): StreamReader<T> {
+    const { signal, ...cursor } = READ(given);
+    return new StreamReader(this.kv, this.keys, cursor, this.options.type, signal);
+  }
+
+  /** Returns the length and the status of the stream, or undefined if it does not exist. */
+  async info(...rest: Rest<CallOptions>): Promise<StreamInfo | undefined> {
+    const { state, status } = await readState(this.kv.within(...rest), this.keys);
+    if (!state) return undefined;
+    const { first, last } = stateOf(state);
+    const updatedAt = new Date(Number(state.updateTimeMs));
+    const expiresAt = state.expireTimeMs ? new Date(Number(state.expireTimeMs)) : undefined;
+    return { length: last - first + 1, appended: last, status, updatedAt, expiresAt };
   }
 
   /**
    * Calls `work` with a writer, and then ends the stream. If `work` throws, or the process dies,
-   * readers get STREAM_FAILED after the stored entries. A stream has one writer in its life.
+   * readers get STREAM_FAILED after the stored entries. The next writer then begins the stream again.
    */
   async write<R>(work: (out: StreamWriter<T>) => R, given?: OptionsOf<typeof WRITER>) {
     callable(work);
@@ -149,33 +162,6 @@ export class Stream<T = unknown> {
     }
   }
 
-  private async *entries(
-    after: string | null | undefined,
-    left: AbortSignal,
-    signal?: AbortSignal,
-  ) {
-    let position = after ? parseId(after) : undefined;
-    if (after && !position) throw this.keys.gap("has no entry with this ID");
-    const stop = following(left, signal);
-    try {
-      for (;;) {
-        try {
-          for await (const [record, number] of follow(this.kv, this.keys, position, stop.signal)) {
-            stop.signal.throwIfAborted();
-            position = positionOf(record, number);
-            yield this.entryOf(record, number);
-          }
-          return;
-        } catch (error) {
-          if (left.aborted) return;
-          if (!hasReason(error, "COMPACTED")) throw error;
-        }
-      }
-    } finally {
-      stop.abort();
-    }
-  }
-
   private encode(value: T): Buffer {
     return encode(value, this.options.type);
   }
@@ -183,9 +169,5 @@ export class Stream<T = unknown> {
   private appending(values: Buffer[]) {
     const { ttlMs = 0, maxLength = 0 } = this.options;
     return { prefix: this.keys.prefix, values, ttlMs: BigInt(ttlMs), maxLength: BigInt(maxLength) };
-  }
-
-  private entryOf(record: Stored, number: number): StreamEntry<T> {
-    return { id: idOf(positionOf(record, number)), value: decode(record, this.options.type) as T };
   }
 }

@@ -6,15 +6,17 @@ import { randomBytes } from "node:crypto";
 import { hostname } from "node:os";
 import type { Kvorum } from "../../calls/client.js";
 import { toJson } from "../../base/encoding.js";
-import { clientError, type KvorumError } from "../../base/errors.js";
+import { clientError, hasReason, type KvorumError } from "../../base/errors.js";
 import {
   AppendOperation_Status as Status,
   type DeepPartial,
   type Operation,
+  type Record as StoredRecord,
 } from "../../generated/kvorumpb/v1/command.js";
 import { performance } from "../../base/timers.js";
 import { Lease } from "../shared/lease.js";
-import type { StreamKeys } from "./keys.js";
+import { type StreamKeys, stateOf } from "./keys.js";
+import { readState } from "./records.js";
 
 /** `append` waits while this much is not sent yet. */
 const BATCH_ENTRIES = 1_000;
@@ -51,19 +53,18 @@ export class StreamWriter<T = unknown> implements AsyncDisposable {
   /** Only for `Stream`. */
   static async begin<T>(kv: Kvorum, keys: StreamKeys, source: Source<T>, leaseMs: number) {
     const writer = new StreamWriter(kv, keys, source, leaseMs);
-    const [{ lease }, sentAt] = [writer, performance.now()];
-    const append = { ...source.appending([]), status: Status.WRITING };
-    const operations = [{ append }, { put: { ...lease.check, ttlMs: BigInt(leaseMs) } }];
-    const checks = [{ key: keys.owner, exists: false }];
-    const { succeeded } = await kv.txn({ checks, operations }).catch(async (error: KvorumError) => {
-      if (error.mayBeApplied) {
-        lease.adopt(sentAt);
-        await lease.release();
-      }
+    const { lease } = writer;
+    const letClose = kv.space.connection.delayClose();
+    try {
+      lease.adopt(await writer.becomeOwner());
+    } catch (error) {
+      letClose();
       throw error;
-    });
-    if (!succeeded) throw clientError("CONFLICT", `${keys.shown} has a writer already`);
-    lease.adopt(sentAt);
+    }
+    // Without the release, readers would wait for the end of the lease after `kv.close()`.
+    const leave = () => (kv.closing.aborted ? void lease.release().finally(letClose) : letClose());
+    if (lease.signal.aborted) leave();
+    else lease.signal.addEventListener("abort", leave);
     return writer;
   }
 
@@ -100,6 +101,52 @@ export class StreamWriter<T = unknown> implements AsyncDisposable {
   /** The same as `abort`, because this method cannot know whether the block has thrown. */
   [Symbol.asyncDispose](): Promise<void> {
     return this.abort();
+  }
+
+  /** Returns the time at which it has sent the record of the owner. */
+  private async becomeOwner(): Promise<number> {
+    const { kv, keys, lease } = this;
+    const append = { ...this.source.appending([]), status: Status.WRITING };
+    const operations = [{ append }, { put: { ...lease.check, ttlMs: BigInt(this.leaseMs) } }];
+    const checks = [{ key: keys.owner, exists: false }];
+    for (;;) {
+      const sentAt = performance.now();
+      try {
+        if ((await kv.txn({ checks, operations })).succeeded) return sentAt;
+        throw clientError("CONFLICT", `${keys.shown} has a writer already`);
+      } catch (error) {
+        if ((error as KvorumError).mayBeApplied) {
+          lease.adopt(sentAt);
+          await lease.release();
+          throw error;
+        }
+        if (!hasReason(error, "STREAM_ENDED")) throw error;
+        const { state, status } = await readState(kv, keys);
+        if (status === "ended") throw error;
+        if (status === "failed") await this.replace(state!);
+      }
+    }
+  }
+
+  /** Replaces a failed stream by an empty one, unless another writer was faster. */
+  private async replace(failed: StoredRecord): Promise<void> {
+    const { kv, keys } = this;
+    const checks = [{ key: keys.state, revision: failed.revision }];
+    const start = keys.entry(stateOf(failed).first);
+    const operations = [
+      // A deletion skips an expired owner that is still stored. The put reports its expiry.
+      { put: { key: keys.owner } },
+      { deleteRange: { range: { start, end: Buffer.concat([keys.state, Buffer.of(0)]) } } },
+      { append: this.source.appending([]) },
+    ];
+    try {
+      await kv.txn({ checks, operations });
+    } catch (error) {
+      if (!hasReason(error, "RANGE_TOO_LARGE")) throw error;
+      const range = { start, end: Buffer.concat([keys.prefix, Buffer.from("1")]) };
+      const part = { checks, operations: [{ deleteRange: { range, limit: BATCH_ENTRIES } }] };
+      while ((await kv.txn(part)).results[0]?.deleteRange?.more);
+    }
   }
 
   private isFull({ values, bytes }: { values: Buffer[]; bytes: number }): boolean {
