@@ -59,6 +59,7 @@ const counter = new K.Counter(kv, "counter");
 const codes = new K.Expiring(kv, "code", TTL);
 const limiter = new K.RateLimiter(kv, "limit", LIMIT);
 const sessions = new K.SessionStore(kv, TTL);
+const stream = new K.Stream(kv, "stream");
 const token = await sessions.create("bob");
 await K.setFlag(kv, "read", { where: { country: ["NL"] } });
 const flag = await K.readFlag(kv, "read");
@@ -217,6 +218,16 @@ const CALLS = {
   "SessionStore.destroyAll": [
     method(sessions, "destroyAll"),
     { user: "ann", options: { keep: token } },
+  ],
+  "Stream.create": [method(stream, "create"), { options: LIMITS }],
+  "Stream.info": [method(stream, "info"), { options: LIMITS }],
+  "Stream.read": [
+    method(stream, "read"),
+    { options: { after: null, fromEnd: true, mustExist: true, signal: undefined } },
+  ],
+  serverSentEvents: [
+    K.serverSentEvents,
+    { stream, lastEventId: "", options: { mustExist: true, heartbeatMs: 5, signal: undefined } },
   ],
   expressStore: [
     K.expressStore,
