@@ -136,12 +136,16 @@ async def test_a_reader_notices_a_writer_that_replaces_an_expired_one(
         await kv.atomic().append(prefix, "old", status="writing").put(prefix + OWNER, 1).commit()
         reader = stream.read(must_exist=must_exist)
         assert (await anext(reader)).value == "old"
+        since = await kv.revision()
         await kv.touch(prefix + OWNER, 0.001)
         await asyncio.sleep(0.002)
         async with stream.writer() as out:
             await out.append("new")
     with pytest.raises(StreamFailed):
         await anext(reader)
+    async with kv.watch(key=prefix + OWNER, since=since) as watch:
+        # A reader of 0.14.0 in Node.js sees only the last change of the owner in a commit.
+        assert [change.kind for change in await anext(watch.revisions())] == ["expire"]
 
 
 async def test_one_of_several_writers_begins_a_failed_stream_again(kv: KV) -> None:

@@ -39,7 +39,7 @@ def append(
         typer.Option(
             parser=seconds(0.001),
             metavar=METAVAR,
-            help="When the whole stream expires: 90, 5m, 7d. Default: its expiry does not change.",
+            help="When the whole stream expires: 90, 5m, 7d. Default: it no longer expires.",
         ),
     ] = None,
     max_length: Annotated[
