@@ -38,7 +38,10 @@ pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(900)]
 PROXY_TIMEOUT_SECONDS = 60
 """The default of nginx for `proxy_read_timeout`."""
 
-PACKAGES = "express@5 compression@1 hono@4 @hono/node-server next react react-dom"
+PACKAGES = (
+    "express@5.3.0 compression@1.8.2 hono@4.13.30 @hono/node-server@2.2.1 next@16.5.3"
+    " react@19.3.1 react-dom@19.3.1"
+)
 
 
 def examples_of(page: str, heading: str) -> list[str]:
