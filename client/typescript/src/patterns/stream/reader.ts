@@ -102,7 +102,7 @@ export class StreamReader<T = unknown>
   }
 
   /** `Readable.from` calls this when its destination fails. */
-  async throw(error: unknown): Promise<never> {
+  async throw(error: unknown): Promise<IteratorResult<StreamEntry<T>, void>> {
     this.close();
     throw error;
   }
