@@ -19,7 +19,6 @@ from collections.abc import Callable, Collection
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
-from functools import lru_cache
 from importlib import import_module
 from itertools import repeat
 from typing import Any, Final
@@ -109,11 +108,10 @@ def _flatten_container(
     return plain, None if is_plain else [name, *shapes]
 
 
-@lru_cache(maxsize=256)
 def _base_of(kind: type) -> type | None:
     """A template would escape the base class of safe HTML, so it has none."""
     bases = () if hasattr(kind, "__html__") else kind.__mro__
-    return next((base for base in bases if base in _TO_BASE), None)
+    return next(filter(_TO_BASE.__contains__, bases), None)
 
 
 def _name_of_defaultdict(value: object) -> str | None:
