@@ -52,6 +52,8 @@ _MAX_FAILED_MOVES: Final = 10
 """After so many conflicts, a worker leaves the moving to its rivals."""
 _MANY_JOBS: Final = 32
 """With so many free jobs or changed groups, reads cost less than a watch."""
+_ADVANCE_ROUND_TRIPS: Final = 3
+"""To handle a changed group takes so many times longer than to take a job."""
 _MAX_RIVALS: Final = 64
 
 
@@ -137,10 +139,12 @@ class Search:
 
     async def _prepare_to_wait(self) -> None:
         if _now() >= self._next_read():
-            window = await self._read()
+            # A watch reports the changed groups, and the first idle worker handles them.
+            admits = self._watching is None
+            window = await self._read(admits=admits)
             if window.has_changed_groups:
                 self._stop_watching()
-            elif self._watching is None and not self._free:
+            elif admits and not self._free:
                 self._rivals = max(self._rivals // 2, 1)  # They may have ended.
                 self._watching = asyncio.create_task(self._watch(window.revision))
             if self._watching is not None:
@@ -170,7 +174,7 @@ class Search:
         return min((at for at, _, _ in self._turns()), default=math.inf)
 
     def _next_advance(self) -> float:
-        return self._groups.reported_since + self._idle.patience(0)
+        return self._groups.reported_since + _ADVANCE_ROUND_TRIPS * self._idle.patience(0)
 
     def _untried(self) -> Iterator[JobPlace]:
         return (place for text, place in self._free.items() if text not in self._tried)
@@ -292,15 +296,15 @@ class Search:
     def _revision(self) -> int:
         return 0 if self._window is None else self._window.revision
 
-    async def _read(self) -> Window:
+    async def _read(self, *, admits: bool = True) -> Window:
         self._heard = heard = []
         try:
-            window = await self._read_in_order()
+            window = await self._read_in_order(admits=admits)
             for job in window.replaced:
                 deadline = Deadline(self._kv.timeout)
                 await ScheduledJobs(self._kv, self._keys, deadline).apply_replacement(job)
             if await self._wait_after_outage(window) or window.replaced:
-                window = await self._read_in_order()
+                window = await self._read_in_order(admits=admits)
         finally:
             self._heard = None
         self._window, self._read_at, self._free = window, _now(), window.first()
@@ -349,23 +353,23 @@ class Search:
         self._drop_unavailable()
         self._on_change()
 
-    async def _read_in_order(self) -> Window:
+    async def _read_in_order(self, *, admits: bool) -> Window:
         """Read the places. If many delayed jobs are due, first order them by priority."""
-        window, failures = await self._read_free(), 0
+        window, failures = await self._read_free(admits=admits), 0
         for _ in range(_MAX_MOVES):
             if not window.backlog or failures == _MAX_FAILED_MOVES:
                 break
             failures += not await self._keys.make_ready(self._kv, window.backlog)
-            window = await self._read_free()
+            window = await self._read_free(admits=admits)
         return window
 
-    async def _read_free(self) -> Window:
+    async def _read_free(self, *, admits: bool = True) -> Window:
         while True:
             try:
                 window = await self._keys.read_free(self._kv)
                 if not window.has_groups:
                     return window
-                is_settled = await self._groups.advance()
+                is_settled = not admits or await self._groups.advance()
                 window = window.joined(await self._keys.grouped.read_free(self._kv))
                 return replace(window, has_changed_groups=not is_settled)
             except DecodeError as error:
