@@ -81,6 +81,7 @@ queue list --json
 queue cancel reports {job} --json
 queue cancel reports {job}
 queue delete mails --all-dead --json
+queue purge digests --json
 queue schedule digests daily 1 --every 1d --json
 queue schedules reports --json
 queue unschedule reports daily --json

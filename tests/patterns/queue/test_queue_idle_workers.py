@@ -69,6 +69,16 @@ async def test_a_job_costs_the_same_with_any_number_of_workers(
     assert not await memory.list("queue:")
 
 
+async def test_a_single_worker_has_no_record_after_its_first_job(memory: KV) -> None:
+    async with workers(memory, 1) as done:
+        await settled(memory, 1)
+        await Queue(memory, "q").put(1)
+        await done.get()
+        assert not await memory.list("queue:")
+        async with workers(memory, 1):
+            await settled(memory, 2)
+
+
 async def test_workers_that_were_killed_are_passed_once(
     memory: KV, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -93,12 +93,10 @@ class _Writer:
     deadline: Deadline
 
     async def complete(self, own: Call) -> str:
-        if own.job is not None:
-            return own.job
-        entry = await self._find()
+        entry = None if own.job else await self._find()
         while True:
             calls = [call for call in self.burst.calls.copy() if call.job is None]
-            if own.job is not None:  # A call that has not waited for its turn was faster.
+            if own.job is not None:  # This call or another one has written the job.
                 return own.job
             group = next((call.group for call in reversed(calls) if call.group), "")
             job = await self._write(replace(calls[-1], group=group), entry)

@@ -9,6 +9,8 @@ Rules of this file:
 - The records only save calls. The transaction that takes a job decides who has it.
 - A worker writes its record in the transactions that take and end its jobs. When it takes a job, it
   deletes the record, or writes it again if it has room for more. So the workers take turns.
+- A worker writes its record when it first waits, so that the others learn of it. After it has
+  deleted the record, it writes a new one only if it has met a rival.
 - The records are not renewed, so that waiting costs no writes. If a job stays free, the following
   workers try to take it: first one, then two more, then four more. The winner deletes the records
   of the workers that it has passed. Those that are alive write their records again.
@@ -51,6 +53,9 @@ class IdleWorkers:
         """When this worker has written its record, if the watch has not reported this yet."""
         self._has_left = True
         """Whether the last write of this worker has deleted its record."""
+        self._is_new = True
+        """Whether this worker has never deleted its record."""
+        self._has_rivals = False
 
     def __len__(self) -> int:
         return len(self._order)
@@ -69,8 +74,16 @@ class IdleWorkers:
         """Whether this worker has written its record, and has not deleted it since."""
         return not self._has_left
 
+    @property
+    def needs_record(self) -> bool:
+        return self._is_new or self._has_rivals
+
+    def meet_rival(self) -> None:
+        self._has_rivals = True
+
     def reset(self, records: Iterable[Entry[None]]) -> None:
         self._order = [one.key for one in sorted(records, key=lambda one: (one.revision, one.key))]
+        self._has_rivals |= self.has_others
         if self.is_listed:
             self._written_at = -math.inf
 
@@ -83,6 +96,8 @@ class IdleWorkers:
                     self._order.append(change.key)
                     if change.key == self._key:
                         self._written_at = -math.inf
+                    else:
+                        self._has_rivals = True
 
     def patience(self, position: int) -> float:
         """For how many seconds this worker leaves the free job at this position to others."""
@@ -98,7 +113,8 @@ class IdleWorkers:
 
     def join_at(self) -> float:
         """When a worker that waits has to call `join`, on the event loop's clock."""
-        return math.inf if self.is_listed else self._written_at + _ECHO_SECONDS
+        is_missing = self.needs_record and not self.is_listed
+        return self._written_at + _ECHO_SECONDS if is_missing else math.inf
 
     def join_in(self, atomic: Atomic | SyncAtomic) -> None:
         atomic.put(self._key, None, ttl=_TTL_SECONDS, type="json")
@@ -106,7 +122,7 @@ class IdleWorkers:
 
     def leave_in(self, atomic: Atomic) -> None:
         atomic.delete(self._key)
-        self._written_at, self._has_left = -math.inf, True
+        self._written_at, self._has_left, self._is_new = -math.inf, True, False
 
     def stay(self) -> None:
         """Undo `leave_in`, because its transaction has failed."""

@@ -144,7 +144,9 @@ class Intake:
 
     async def set_sources(self, sources: Sequence[Source[Any]]) -> None:
         old = {lane.source: lane for lane in self._lanes}
-        self._lanes = [old.pop(one, None) or self._new_lane(one) for one in dict.fromkeys(sources)]
+        self._lanes = [
+            old.pop(one) if one in old else self._new_lane(one) for one in dict.fromkeys(sources)
+        ]
         self._changed.set()
         await gather_to_end(lane.search.close() for lane in old.values())
 

@@ -246,6 +246,7 @@ class Search:
 
     def _lose(self, choice: Choice) -> None:
         self._idle.stay()
+        self._idle.meet_rival()
         self._rivals = min(self._rivals * 2, _MAX_RIVALS)
         if self._watching is None and choice.revision == self._revision:
             self._free.clear()
@@ -260,8 +261,9 @@ class Search:
 
     def become_idle_in(self, atomic: Atomic | SyncAtomic) -> None:
         """Join the idle workers in the transaction that ends a job, unless more jobs are free."""
-        is_watching = self._watching is not None
-        if is_watching and not self._idle.has_record and len(self._free) <= len(self._idle) + 1:
+        if self._watching is None or self._idle.has_record or not self._idle.needs_record:
+            return
+        if len(self._free) <= len(self._idle) + 1:
             self._idle.join_in(atomic)
 
     def add_admitted(self, place: JobPlace) -> None:
@@ -297,7 +299,7 @@ class Search:
         return 0 if self._window is None else self._window.revision
 
     async def _read(self, *, admits: bool = True) -> Window:
-        self._heard = heard = []
+        self._heard = heard = list[Changes[None]]()
         try:
             window = await self._read_in_order(admits=admits)
             for job in window.replaced:

@@ -69,7 +69,7 @@ class Successors:
         # The first job of a line is often its only one. Large jobs would fill the memory.
         if place.number < 2 or len(taken.value) > MAX_COPY_BYTES:
             return
-        ahead = self._groups[place.group] = self._groups.pop(place.group, None) or _Ahead({})
+        ahead = self._groups[place.group] = self._groups.pop(place.group, _Ahead({}))
         if len(self._groups) > _MAX_GROUPS:
             del self._groups[next(iter(self._groups))]
         if ahead.reading is not None and not ahead.reading.done():
