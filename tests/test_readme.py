@@ -2,6 +2,7 @@
 
 import fnmatch
 import gc
+import os
 import re
 import subprocess
 import sys
@@ -87,6 +88,18 @@ def test_the_first_program_runs_as_it_stands(page: str, tmp_path: Path) -> None:
     command = [sys.executable, "-c", *blocks_of(page)]
     outputs = [subprocess.check_output(command, cwd=tmp_path, timeout=60) for _ in range(2)]
     assert [output.split()[-1] for output in outputs] == [b"1", b"2"]
+
+
+GUIDES = [page for page in PAGES if page not in WITHOUT_PROGRAMS and page not in FIRST_PAGES]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("page", GUIDES)
+def test_a_guide_begins_with_a_program_that_runs_alone(page: str, tmp_path: Path) -> None:
+    (tmp_path / "program.py").write_text(blocks_of(page)[0])
+    variables = {name: value for name, value in os.environ.items() if name != "KVORUM_TARGET"}
+    command = [sys.executable, "program.py"]
+    subprocess.run(command, cwd=tmp_path, env=variables, check=True, timeout=60)
 
 
 def test_the_code_in_the_table_of_the_patterns_runs() -> None:

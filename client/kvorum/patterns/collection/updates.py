@@ -93,8 +93,8 @@ class Update:
             if not (is_model(self.before) or dataclasses.is_dataclass(self.before)):
                 raise
             return self.to(_patched(self.before, fields, self._key))
-        for name in fields.keys() - (paths or {}).keys():
-            if isinstance(name, str) and _is_guess(self.before, after, name):
+        for name in map(str, fields.keys() - (paths or {}).keys()):
+            if _is_guess(self.before, after, name):
                 raise _two_forms(name)
         return value
 
