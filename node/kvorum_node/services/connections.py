@@ -11,7 +11,9 @@ Rules:
   *review*, which asks the system for the open connections. The wait also slows down its retries.
 - A review closes the connections of refused clients that have given up, because gRPC cannot.
 - An *optional* connection, which only makes a client faster, never costs another client its place.
-  It is admitted while half of the room is free, and a review closes it when the room has run out.
+  It is admitted while enough room is free, and a review closes it when the room has run out.
+- A review also closes each refused optional connection. Its client may not notice the refusal for
+  minutes, and the connection would count towards the limit of the port.
 """
 
 import asyncio
@@ -32,8 +34,11 @@ from kvorum_node.background import cancel_tasks
 REVIEW_SECONDS: Final = 1.0
 """The pause after a review that has found no room."""
 _WARNING_SECONDS: Final = 60.0
-_OPTIONAL_REVIEW_SECONDS: Final = 10.0
-"""How often refused optional connections cause a review, because others may have ended."""
+
+BLOCKING_SHARE: Final = 0.5
+FOLLOWER_SHARE: Final = 0.75
+"""The used share of the room up to which each kind of optional connection is admitted. A blocking
+session helps only its client. Calls to a follower relieve the leader for all clients."""
 
 LIMITED_METHODS: Final = frozenset(
     {
@@ -67,12 +72,16 @@ class ClientConnections:
         self._is_for_memory = is_for_memory
         self._waiting: dict[str, asyncio.Future[None]] = {}
         self._refused: set[str] = set()
+        self._declined: set[str] = set()
+        """The refused optional connections that no review has closed yet."""
+        self._timer: asyncio.TimerHandle | None = None
         self._reviewing: asyncio.Task[None] | None = None
         self._warned_at = self._reviewed_at = -math.inf
 
     async def admit(self, peer: str) -> None:
         """Admit a connection. Raises Overloaded if there is no room."""
         self._optional.discard(peer)  # A proxy may use it for other calls too.
+        self._declined.discard(peer)
         if peer not in self.admitted and not self._take_room(peer):
             if peer not in self._waiting:
                 self._waiting[peer] = asyncio.get_running_loop().create_future()
@@ -81,16 +90,19 @@ class ClientConnections:
         if peer not in self.admitted:
             raise self._overloaded()
 
-    def admit_optional(self, peer: str) -> None:
+    def admit_optional(self, peer: str, share: float) -> None:
         """Admit a connection that its client can do without, or raise Overloaded at once."""
-        if peer in self._optional or self._used < self._maximum // 2:
+        if peer in self._optional or self._used < int(share * self._maximum):
             self._optional.add(peer)
+            self._declined.discard(peer)
             return
-        if asyncio.get_running_loop().time() >= self._reviewed_at + _OPTIONAL_REVIEW_SECONDS:
-            self._start_review()
+        self._declined.add(peer)
+        self._plan_review()
         raise Overloaded(f"{self._node} has no room for optional connections")
 
     async def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
         if self._reviewing is not None:
             await cancel_tasks(self._reviewing)
 
@@ -105,6 +117,15 @@ class ClientConnections:
         self._refused.discard(peer)
         return True
 
+    def _plan_review(self) -> None:
+        """Have the declined connections closed: at once if they take the room of other clients."""
+        if self._timer is not None:
+            self._timer.cancel()
+        is_urgent = self._used + len(self._declined) >= self._maximum
+        due = self._reviewed_at + (0.0 if is_urgent else REVIEW_SECONDS)
+        loop = asyncio.get_running_loop()
+        self._timer = loop.call_at(max(due, loop.time()), self._start_review)
+
     def _start_review(self) -> None:
         if self._reviewing is None or self._reviewing.done():
             self._reviewing = asyncio.create_task(self._review_while_full(), name="connections")
@@ -115,9 +136,11 @@ class ClientConnections:
             if self._refused:
                 await asyncio.sleep(REVIEW_SECONDS)
             await self._review()
+        if self._declined:
+            self._plan_review()
 
     async def _review(self) -> None:
-        known = tuple(self.admitted | self._optional | self._refused)
+        known = tuple(self.admitted | self._optional | self._refused | self._declined)
         try:
             descriptors = await asyncio.to_thread(_find_open, known)
         except (OSError, psutil.Error) as error:  # gRPC still enforces the limit of the port
@@ -126,7 +149,8 @@ class ClientConnections:
         for peers in (self.admitted, self._optional):
             peers.difference_update(peer for peer in known if peer not in descriptors)
         waiting, self._waiting = self._waiting, {}
-        unwanted = self._refused - waiting.keys()
+        unwanted = (self._refused - waiting.keys()) | self._declined.intersection(known)
+        self._declined -= unwanted
         if self._used + len(waiting) > self._maximum:
             unwanted, self._optional = unwanted | self._optional, set()
         for peer in unwanted:

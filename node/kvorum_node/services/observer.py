@@ -14,13 +14,18 @@ from typing import Any, Final
 import grpc
 import grpc.aio
 
-from kvorum._base.network.relaying import IS_OPTIONAL
+from kvorum._base.network.relaying import IS_OPTIONAL, WANTS_FORWARDING
 from kvorum._base.protocol.status import to_status
 from kvorum.errors import KvorumError
 from kvorum_node.budget import RETRY_DELAY_MS, Budget
 from kvorum_node.services.arrival import Arrivals
 from kvorum_node.services.authentication import FORWARDED, METHODS, Authenticator, Level
-from kvorum_node.services.connections import LIMITED_METHODS, ClientConnections
+from kvorum_node.services.connections import (
+    BLOCKING_SHARE,
+    FOLLOWER_SHARE,
+    LIMITED_METHODS,
+    ClientConnections,
+)
 from kvorum_node.services.errors import Context, abort
 from kvorum_node.services.relay import Relay
 from kvorum_node.stats import Rpc, Stats, clock
@@ -155,7 +160,9 @@ def _observe(
 async def _admit_connection(connections: ClientConnections, peer: str, context: Context) -> None:
     metadata = dict(context.invocation_metadata() or ())
     if IS_OPTIONAL in metadata.items():
-        connections.admit_optional(peer)
+        connections.admit_optional(peer, BLOCKING_SHARE)
+    elif WANTS_FORWARDING in metadata.items():
+        connections.admit_optional(peer, FOLLOWER_SHARE)
     elif FORWARDED not in metadata:
         await connections.admit(peer)
 

@@ -39,6 +39,7 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(autouse=True)
 def _open_early(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(blocking_sessions, "START_SECONDS", 0.0)
+    monkeypatch.setattr(blocking_sessions, "REOPEN_SECONDS", 0.0)
     monkeypatch.setattr(blocking_sessions, "LOOP_TURN_SECONDS", 3600.0)
     monkeypatch.setattr(blocking_sessions, "IDLE_SECONDS", 3600.0)
 
@@ -269,6 +270,24 @@ async def test_scripts_and_rare_requests_open_no_connection(nodes: Nodes, clock:
             assert not has_blocking_session(backend_of(kv))
 
 
+async def test_a_new_leader_gets_a_session_only_after_a_pause(
+    nodes: Nodes, clock: Clock, handed_over: list[object], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    n1, n2, _ = nodes
+    monkeypatch.setattr(blocking_sessions, "START_SECONDS", 0.0)
+    monkeypatch.setattr(blocking_sessions, "REOPEN_SECONDS", 1.0)
+    with kvorum.open_sync(target_of(n1), timeout=60) as kv:
+        await until_direct(kv, handed_over)
+        n2.lead(term=2)
+        n1.follow(n2, term=2)
+        await eventually(lambda: not has_blocking_session(backend_of(kv)))
+        for _ in range(20):
+            await asyncio.to_thread(kv.put, "a", 1)
+            assert not has_blocking_session(backend_of(kv))
+        clock.now += 2
+        await until_direct(kv, handed_over)
+
+
 async def test_a_relayed_store_opens_no_connection(nodes: Nodes) -> None:
     """A load balancer could pass it to another node, whose silence nothing would report."""
     n1, n2, _ = nodes
@@ -395,7 +414,7 @@ BUSY = """
 import random, signal, kvorum
 from kvorum._transport.cluster import blocking_sessions
 from kvorum._base.threads.loop_thread import LoopThread
-blocking_sessions.START_SECONDS = 0
+blocking_sessions.START_SECONDS = blocking_sessions.REOPEN_SECONDS = 0
 kv = kvorum.open_sync(target, timeout=60)
 passed, call = [], LoopThread.call
 LoopThread.call = lambda *all: passed.append(1) or call(*all)

@@ -135,9 +135,9 @@ class TestFailover:
         await kv.put("a", 1)
         n2.script = n3.script = not_leader()
         await n1.stop()
-        await eventually(lambda: n2.open_streams and n3.open_streams)
+        await eventually(lambda: n2.open_streams or n3.open_streams)
         writing = asyncio.create_task(kv.put("b", 1))
-        await asyncio.sleep(0)
+        await eventually(lambda: n2.open_streams and n3.open_streams)
         assert not writing.done()
         n2.script = succeed
         n2.lead(term=2)

@@ -68,7 +68,8 @@ async def test_a_late_message_of_the_candidate_does_not_hide_the_leader(
     n2.follow(None, term=1)
     n3.follow(n2, term=2)
     await n1.stop()
-    await eventually(lambda: f"calls go to {n2.address}" in caplog.text)
+    await kv.get("a")
+    assert f"calls go to {n2.address}" in caplog.text
     n2.script = n3.script = silent  # The error of a call names the known leader.
     n2.follow(None, term=2)
     await eventually_fails(lambda: kv.get("a", timeout=0.1), "no leader known at term 2")

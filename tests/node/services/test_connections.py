@@ -10,7 +10,7 @@ import pytest
 
 import kvorum
 from kvorum._base.network.channels import connect
-from kvorum._base.network.relaying import IS_OPTIONAL
+from kvorum._base.network.relaying import IS_OPTIONAL, WANTS_FORWARDING
 from kvorum._base.protocol.status import from_rpc_error
 from kvorum._programs.admin.cluster import ClusterAdmin
 from kvorum._programs.local_cluster.processes import free_ports
@@ -79,21 +79,34 @@ async def test_a_store_reports_the_refusal_and_connects_when_there_is_room(
         assert await kv.put("a", 1, timeout=DEADLINE_SECONDS) > 0
 
 
+async def test_refused_optional_connections_do_not_fill_the_port(
+    admitted: list[grpc.aio.Channel], address: str
+) -> None:
+    """The client of a blocking session reads the refusal only with its next call."""
+    await admitted[0].close()
+    async with AsyncExitStack() as stack:
+        for _ in range(LIMIT - CLIENTS + 1):
+            optional = await stack.enter_async_context(connect(address))
+            await failure(get(optional, metadata=[IS_OPTIONAL]))
+            await eventually(lambda one=optional: one.get_state() is grpc.ChannelConnectivity.IDLE)
+        await get(await stack.enter_async_context(connect(address)))
+
+
+@pytest.mark.parametrize(("kind", "room"), [(IS_OPTIONAL, 14), (WANTS_FORWARDING, 21)])
 async def test_optional_connections_cost_no_client_its_place(
-    admitted: list[grpc.aio.Channel], address: str, monkeypatch: pytest.MonkeyPatch
+    admitted: list[grpc.aio.Channel], address: str, kind: tuple[str, str], room: int
 ) -> None:
     async def is_refused(channel: grpc.aio.Channel) -> bool:
         try:
-            await get(channel, metadata=[IS_OPTIONAL])
-        except grpc.aio.AioRpcError as error:
-            return "no room for optional connections" in str(error)
+            await get(channel, metadata=[kind])
+        except grpc.aio.AioRpcError:  # The node closes the connection, which can fail a call too.
+            return True
         return False
 
-    monkeypatch.setattr(connections, "_OPTIONAL_REVIEW_SECONDS", 0.0)
     async with AsyncExitStack() as stack:
         optional, second = [await stack.enter_async_context(connect(address)) for _ in range(2)]
-        assert await is_refused(optional)
-        leaving = admitted[CLIENTS // 2 - 1 :]
+        assert "no room for optional" in str(await failure(get(optional, metadata=[kind])))
+        leaving = admitted[room - 1 :]
         for channel in leaving:
             await channel.close()
         while await is_refused(optional):  # until a review has noticed the room

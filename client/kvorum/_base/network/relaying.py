@@ -19,7 +19,8 @@ ACCEPTS_REDIRECTS: Final = ("kvorum-redirect", "true")
 """Metadata of a watch stream: a lagging or damaged follower may send the watches to the leader."""
 
 WANTS_FORWARDING: Final = ("kvorum-forward", "true")
-"""Metadata of a session: a follower forwards small writes to the leader."""
+"""Metadata of a session: a follower forwards small writes to the leader. The client also works
+without this session, so its connection is optional."""
 
 IS_OPTIONAL: Final = ("kvorum-optional", "true")
 """Metadata of a session: the client also works without this connection, so a node with many

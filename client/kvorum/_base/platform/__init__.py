@@ -18,6 +18,7 @@
 
     fork_handlers.py       keeps gRPC from aborting the programs that a process starts
     poller.py              adapts the poller of grpc.aio
+    poller_socket.py       keeps its events from waking the threads of all stores
     grpc_stream.py         a gRPC stream that the calling thread drives itself
     uninstrumented.py      gRPC's channels and servers without the wrappers of tracing libraries
 

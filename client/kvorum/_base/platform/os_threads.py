@@ -4,6 +4,7 @@ Under gevent, a `threading.Thread` is a greenlet. All greenlets would see an eve
 it, so that Django refuses to use its database, and a wait for gRPC or the disk would stop them all.
 """
 
+import _socket
 import asyncio
 import atexit
 import selectors
@@ -182,6 +183,14 @@ def _halt_workers() -> None:
         worker.halt()
 
 
+class SharedSocket(_socket.socket):
+    """A socket that many event loops want to watch."""
+
+    def watch_for(self, loop: asyncio.AbstractEventLoop, callback: Callable[..., object]) -> bool:
+        """Take over the work of the loop's callback. Returns False if the loop has to watch."""
+        raise NotImplementedError
+
+
 _UsualLoop: Any = getattr(asyncio, "ProactorEventLoop", asyncio.SelectorEventLoop)
 """Only Windows has the first class."""
 
@@ -193,6 +202,11 @@ class _EventLoop(_UsualLoop):  # type: ignore[misc]  # depends on the system
     """
 
     time = staticmethod(monotonic)  # The timers also run in a test that has frozen the time.
+
+    def add_reader(self, fd: Any, callback: Callable[..., object], *args: object) -> None:
+        is_shared = loops_watch_sockets() and isinstance(fd, SharedSocket)
+        if not (is_shared and fd.watch_for(self, callback)):
+            super().add_reader(fd, callback, *args)
 
     def run_in_executor(self, executor: Executor | None, *call: Any) -> Any:
         has_pool = active_gevent() is None and threading.main_thread().is_alive()

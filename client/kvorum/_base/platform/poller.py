@@ -12,6 +12,7 @@ thread or the socket, so this module replaces two functions in gRPC's extension 
   remaining bytes make it handle the later events.
 - The read must not fail. The thread that frees the last channel can close the socket just before a
   read.
+- An event must not wake the threads of all stores (poller_socket.py).
 - Under gevent, a `threading.Thread` is a greenlet, and the poller would never yield. gevent's
   sockets belong to the thread that has created them. gRPC's own support for gevent covers only its
   blocking API. Other threads of gRPC stay greenlets.
@@ -36,6 +37,7 @@ from kvorum._base.platform.fork_handlers import initialize_grpc
 from kvorum._base.platform.forks import POLLER
 from kvorum._base.platform.greenlets import active_gevent
 from kvorum._base.platform.os_threads import OSThread, loops_watch_sockets
+from kvorum._base.platform.poller_socket import PollerSocket
 
 
 def prepare_poller() -> None:
@@ -67,14 +69,6 @@ def _is_late(error: object) -> bool:
     return isinstance(error, RuntimeError) and str(error) == "Event loop is closed"
 
 
-class _Reader(_socket.socket):
-    def recv(self, size: int, flags: int = 0, /) -> bytes:
-        try:
-            return super().recv(size, flags)
-        except OSError:
-            return b""
-
-
 def _create_sockets() -> tuple[_socket.socket, _socket.socket]:
     reader: _socket.socket
     writer: _socket.socket
@@ -86,7 +80,7 @@ def _create_sockets() -> tuple[_socket.socket, _socket.socket]:
         reader, patched = socket.socketpair()
         writer = _socket.socket(fileno=patched.detach())
     writer.setblocking(False)
-    return _Reader(fileno=reader.detach()), writer
+    return PollerSocket(fileno=reader.detach()), writer
 
 
 def _create_thread(*args: Any, **kwargs: Any) -> object:

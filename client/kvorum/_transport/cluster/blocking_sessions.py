@@ -35,6 +35,7 @@ from kvorum._base.network.channels import CONNECT_SECONDS
 from kvorum._base.network.cluster_identity import are_replaced
 from kvorum._base.platform.clocks import monotonic
 from kvorum._base.platform.primitives import call_locked, caller_may_block
+from kvorum._base.protocol.backoff import jitter
 from kvorum._base.protocol.declined import DECLINED, Declined
 from kvorum._base.protocol.namespaces import DEFAULT_GROUP
 from kvorum._base.protocol.status import from_status
@@ -60,6 +61,8 @@ proxy would end the session of the event loop for being idle."""
 START_SECONDS: Final = 0.05
 """A session is opened only for a call that comes this long after the turn of the event loop. A
 script or a rare request has ended by then, and would not make up for another connection."""
+REOPEN_SECONDS: Final = 1.0
+"""The pause after the end of a session. A new leader first has to accept the other connections."""
 IDLE_SECONDS: Final = 300.0
 """A session ends after this time without a call. It is long, because a new connection costs as
 much as about ten calls save."""
@@ -207,7 +210,8 @@ class BlockingSessions:
     def _pause(self, *, has_served: bool) -> None:
         longer = min(_PAUSE_FACTOR * self._pause_seconds, IDLE_SECONDS)
         self._pause_seconds = START_SECONDS if has_served else longer
-        self._opens_at = max(self._opens_at, monotonic() + self._pause_seconds)
+        seconds = jitter(max(self._pause_seconds, REOPEN_SECONDS))
+        self._opens_at = max(self._opens_at, monotonic() + seconds)
 
     def _supervise(self) -> float:
         """Check all sessions, and return when the next check is due."""

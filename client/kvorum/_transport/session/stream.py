@@ -7,6 +7,7 @@ its owner. When it ends, the owner handles the calls that are still unanswered.
 import asyncio
 import math
 from collections.abc import Callable, Sequence
+from contextvars import Context
 from typing import Final, Protocol
 
 import grpc.aio
@@ -97,9 +98,11 @@ class SessionStream[C: OutgoingCall]:
         """The last message of the node about the leader."""
         self._owner, self._on_answer = owner, on_answer
         self._loop = asyncio.get_running_loop()
-        self._stream: SessionRpc = channel.stream_stream(
+        start = channel.stream_stream(
             METHOD, request_serializer=bytes, response_deserializer=SessionResponse.FromString
-        )(metadata=self.metadata)
+        )
+        # The tasks of gRPC would keep the context of a waiting call, which can refer to the store.
+        self._stream: SessionRpc = Context().run(start, metadata=self.metadata)
         """`run` deletes it at its end. A caller that waits during a fork can still refer to the
         session, and even an ended RPC keeps gRPC running (forks.py)."""
         self._wake = asyncio.Event()
