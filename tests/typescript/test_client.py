@@ -158,6 +158,8 @@ async def test_a_call_with_a_short_timeout_leaves_a_silent_node_only_if_that_can
     async def hold_first_connection(context: Any) -> None:
         peers.append(context.peer())
         if peers[-1] == peers[0]:
+            if state != "frozen":  # as a node does, if the client asks for signs of life
+                await context.send_initial_metadata(())
             await answering.wait()
 
     async def health(request: bytes, context: Any) -> bytes:

@@ -9,7 +9,7 @@ import grpc
 import grpc.aio
 from google.protobuf.message import DecodeError
 
-from kvorum._base.network.relaying import WANTS_FORWARDING
+from kvorum._base.network.relaying import WANTS_FORWARDING, WANTS_SIGNS_OF_LIFE
 from kvorum._base.protocol.status import to_status
 from kvorum.errors import InvalidArgument, KvorumError, NamespaceNotFound
 from kvorum_node.node import Node
@@ -66,6 +66,7 @@ class KvService:
             group,
             self._forwarder if forwards else None,
             samples=self.samples,
+            shows_life=WANTS_SIGNS_OF_LIFE in metadata.items(),
         )
         is_invited = self._open_sessions < INVITED_SESSIONS
 

@@ -26,7 +26,7 @@ import grpc
 import grpc.aio
 
 from kvorum._base.network.channels import Channels
-from kvorum._base.network.relaying import ACCEPTS_REDIRECTS, MEMBER
+from kvorum._base.network.relaying import ACCEPTS_REDIRECTS, MEMBER, WANTS_SIGNS_OF_LIFE
 from kvorum._base.network.stream_errors import WRITE_ERRORS, original_error
 from kvorum._base.protocol import namespaces
 from kvorum._base.protocol.status import DETAILS_KEY, describe, to_status
@@ -45,7 +45,6 @@ from kvorum_node.services.authentication import (
     namespace_of,
 )
 from kvorum_node.services.errors import Context, abort
-from kvorum_node.services.watch import accepts_redirects
 
 _RETURN_RECORDS: Final = frozenset(f"/kvorumpb.v1.KV/{name}" for name in ("Get", "List", "Txn"))
 """These methods are refused while the budget for replies is exhausted."""
@@ -101,9 +100,9 @@ class Relay:
         del requests  # this iterator would keep the last message in memory
         address = await self._address(context)
         channel = self._channels.to(address)
-        metadata = self._metadata(context, address)
-        if accepts_redirects(context):
-            metadata += (ACCEPTS_REDIRECTS,)
+        given = dict(context.invocation_metadata() or ()).items()
+        wishes = (wish for wish in (ACCEPTS_REDIRECTS, WANTS_SIGNS_OF_LIFE) if wish in given)
+        metadata = (*self._metadata(context, address), *wishes)
         upstream: grpc.aio.StreamStreamCall[bytes, bytes] = channel.stream_stream(method)(
             timeout=context.time_remaining(), metadata=metadata
         )

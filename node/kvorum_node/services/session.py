@@ -22,6 +22,7 @@ from kvorum import limits
 from kvorum._base.protocol.namespaces import group_reference
 from kvorum._base.protocol.operations import is_renewal
 from kvorum._base.protocol.status import to_status
+from kvorum._transport.session.stream import LONG_MESSAGE_BYTES
 from kvorum.errors import KvorumError, Overloaded
 from kvorum_node.access.authorizer import Caller
 from kvorum_node.budget import RETRY_DELAY_MS, SMALL_BYTES, Reservation
@@ -59,8 +60,13 @@ class ServerSession:
         forwarder: Forwarder | None = None,
         *,
         samples: Sequence[Sample] = (),
+        shows_life: bool = False,
     ) -> None:
-        """The stream belongs to `group`. Without a `forwarder`, a follower refuses all writes."""
+        """The stream belongs to `group`. Without a `forwarder`, a follower refuses all writes.
+
+        With `shows_life`, long responses are announced (kv.proto: next_bytes).
+        """
+        self._shows_life = shows_life
         self._forwarder = forwarder
         self._samples = samples
         self._group = group
@@ -108,7 +114,7 @@ class ServerSession:
         """Start the calls of a SessionRequest. Call `wait_for_room` before the next one."""
         request = SessionRequest.FromString(message)
         self._heard_at = self._now()
-        if request.keep_alive and self._keep_alive_timer is None:
+        if request.keep_alive:
             self._keep_alive()
         calls_bytes = len(message)
         if request.HasField("part"):
@@ -184,6 +190,10 @@ class ServerSession:
                     await self._has_work.wait()
                 continue
             self._leadership, self._must_send, self._is_writing = None, False, True
+            if self._shows_life and len(response) > LONG_MESSAGE_BYTES:
+                await self._context.write(
+                    SessionResponse(next_bytes=len(response)).SerializeToString()
+                )
             await self._context.write(response)
             del response  # An idle session must not keep its last message in memory.
             self._replies.release_message()
@@ -193,6 +203,8 @@ class ServerSession:
                 self._drained.set()
 
     def _keep_alive(self) -> None:
+        if self._keep_alive_timer is not None:
+            self._keep_alive_timer.cancel()
         self._must_send, self._keep_alive_timer = True, None
         self._has_work.set()
         if self._now() < self._heard_at + _MAX_KEEP_ALIVE_SECONDS:

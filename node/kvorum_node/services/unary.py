@@ -18,6 +18,7 @@ from google.rpc.status_pb2 import Status
 
 from kvorum import limits
 from kvorum._base.network.cluster_view import Route
+from kvorum._base.network.relaying import WANTS_SIGNS_OF_LIFE
 from kvorum._base.protocol import namespaces
 from kvorum._base.protocol.merged_list import MergedList
 from kvorum._base.protocol.namespaces import MAP_REQUESTS
@@ -83,6 +84,7 @@ class _Request:
         "may_forward",
         "method",
         "reference",
+        "shows_life",
         "writes",
     )
 
@@ -98,6 +100,7 @@ class _Request:
         self.writes = method.writes and not only_reads(call, method.field)
         metadata = dict(context.invocation_metadata() or ())
         self.may_forward = FORWARDED not in metadata
+        self.shows_life = WANTS_SIGNS_OF_LIFE in metadata.items()
         if method.field == "txn" and self.writes and self.may_forward:
             validate_fields_are_set(call.txn, metadata)
         self.reference = ""
@@ -167,6 +170,8 @@ class UnaryCalls:
         assert task is not None  # noqa: S101 - every handler runs in a task
         self._running.tasks.add(task)
         try:
+            if request.shows_life:
+                await request.context.send_initial_metadata(())
             if request.reference in ("", namespaces.DEFAULT):
                 outcome = await self._call_group(DEFAULT_GROUP, request)
             else:

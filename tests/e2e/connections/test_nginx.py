@@ -1,12 +1,9 @@
 """Tests a cluster behind nginx, which terminates TLS, with the configuration of the manual."""
 
 import asyncio
-import re
-import shutil
 import subprocess
 import sys
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
@@ -14,18 +11,12 @@ import pytest
 import kvorum
 from kvorum import DeadlineExceeded, limits
 from kvorum._programs.local_cluster.cluster import LocalCluster
-from kvorum._programs.local_cluster.processes import free_ports
+from tests.support.client.backends import leader_session
+from tests.support.cluster.nginx import needs_nginx, nginx
 from tests.support.eventually import DEADLINE_SECONDS
-from tests.support.node.secured import create_certificates
+from tools.support.port_forwards import unreachable
 
-NGINX = shutil.which("nginx") or shutil.which("/usr/sbin/nginx")
-PAGE = Path(__file__).parents[3] / "docs/operations/proxies.md"
-
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.cluster,
-    pytest.mark.skipif(NGINX is None, reason="the Debian package nginx-light is missing"),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, needs_nginx]
 
 PROGRAM = """
 import asyncio, sys
@@ -46,40 +37,6 @@ async def main(address, ca):
 
 asyncio.run(main(*sys.argv[1:]))
 """
-
-
-@asynccontextmanager
-async def nginx(
-    cluster: LocalCluster, directory: Path, *, without: str = ""
-) -> AsyncIterator[tuple[str, str]]:
-    """Yield the address of nginx, and the file of its CA. `without` is a line to leave out."""
-    create_certificates(directory)
-    [port] = free_ports(1)
-    [text] = re.findall(r"^```nginx\n(.*?)^```", PAGE.read_text(), re.M | re.S)
-    text = text.replace(without, "").replace("443", f"127.0.0.1:{port}")
-    text = re.sub(r"grpc_ssl_.*", "", text).replace("grpcs://", "grpc://")  # nodes without TLS
-    text = text.replace("/etc/nginx/proxy", f"{directory}/n1")
-    for number, node in enumerate(cluster.nodes, 1):
-        text = text.replace(f"h{number}:7100", node.address)
-    kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
-    paths = "".join(f"{kind}_temp_path {directory}/{kind};" for kind in kinds)
-    (directory / "nginx.conf").write_text(
-        f"daemon off; master_process off; pid {directory}/pid; events {{}}"
-        f" http {{ access_log off; {paths} {text} }}"
-    )
-    process = await asyncio.create_subprocess_exec(
-        str(NGINX), "-e", f"{directory}/nginx.log", "-c", f"{directory}/nginx.conf"
-    )
-    try:
-        async with asyncio.timeout(DEADLINE_SECONDS):
-            while not (directory / "pid").exists():  # it is written when the port is open
-                assert process.returncode is None, (directory / "nginx.log").read_text()
-                await asyncio.sleep(0.01)
-        yield f"127.0.0.1:{port}", str(directory / "ca.crt")
-    finally:
-        if process.returncode is None:
-            process.kill()
-        await process.wait()
 
 
 async def test_a_program_works_and_writes_nothing_to_stderr(
@@ -108,3 +65,24 @@ async def test_the_error_names_the_size_limit(three_nodes: LocalCluster, tmp_pat
         with pytest.raises(DeadlineExceeded, match="a proxy may limit the size") as caught:
             await kv.put("a", "x" * (2 * limits.MIB), timeout=4)
     assert "TLS" not in str(caught.value)
+
+
+async def test_calls_leave_a_frozen_relay(three_nodes: LocalCluster, tmp_path: Path) -> None:
+    """nginx answers the pings. It takes turns, so each follower relays for some of the stores."""
+    leader = await three_nodes.leader()
+    async with nginx(three_nodes, tmp_path) as (address, ca), AsyncExitStack() as stack:
+        stack.enter_context(
+            unreachable([node.address for node in three_nodes.nodes], silently=False)
+        )
+        stores = []
+        for _ in range(4):
+            kv = await kvorum.open(f"kvorum://{address}", tls=ca, timeout=DEADLINE_SECONDS)
+            stores.append(await stack.enter_async_context(kv))
+            await kv.add("n")
+        before = [leader_session(kv) for kv in stores]
+        frozen = next(node.name for node in three_nodes.nodes if node.name != leader)
+        three_nodes.pause(frozen)
+        stack.callback(three_nodes.resume, frozen)
+        sums = await asyncio.gather(*(kv.add("n") for kv in stores))
+        assert sorted(sums) == [5, 6, 7, 8]
+        assert before != [leader_session(kv) for kv in stores]

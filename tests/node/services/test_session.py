@@ -48,7 +48,7 @@ LARGE = 3 * MIB
 class Stream:
     """A session with a stream that the test can block, read and close."""
 
-    def __init__(self, n1: DrivenNode, admission: Admission) -> None:
+    def __init__(self, n1: DrivenNode, admission: Admission, **options: Any) -> None:
         replica = SimpleNamespace(group=n1.group, dispatcher=Dispatcher(n1.group, admission))
 
         def dispatch(_group: int, *arguments: Any, **options: Any) -> None:
@@ -57,7 +57,7 @@ class Stream:
         router = SimpleNamespace(dispatch=dispatch)
         node = SimpleNamespace(replica=replica, replicas={}, router=router, admission=admission)
         context = SimpleNamespace(write=self._write)
-        self.session = ServerSession(cast("Any", node), cast("Any", context))
+        self.session = ServerSession(cast("Any", node), cast("Any", context), **options)
         self.admission = admission
         self.responses: list[SessionResponse] = []
         self.replies: dict[int, Reply] = {}
@@ -127,6 +127,29 @@ class Stream:
 async def stream(n1: DrivenNode) -> AsyncIterator[Stream]:
     async with Stream(n1, Admission()) as stream:
         yield stream
+
+
+# Signs of life.
+
+
+async def test_each_keep_alive_is_answered_at_once(
+    stream: Stream, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvorum_node.services.session.KEEP_ALIVE_SECONDS", 3600.0)
+    for count in (1, 2):
+        await stream.session.take(SessionRequest(keep_alive=True).SerializeToString())
+        await eventually(lambda count=count: stream.responses == [SessionResponse()] * count)
+
+
+@pytest.mark.parametrize("shows_life", [False, True])
+async def test_a_long_response_is_announced_on_request(n1: DrivenNode, shows_life: bool) -> None:
+    async with Stream(n1, Admission(), shows_life=shows_life) as stream:
+        await stream.send(put(1, b"long", bytes(100_000)))
+        await stream.reply(1)
+        await stream.send(get(2, b"long"))
+        await stream.reply(2)
+    _, *announcements, long = stream.responses
+    assert announcements == [SessionResponse(next_bytes=long.ByteSize())] * shows_life
 
 
 # Calls in parts.

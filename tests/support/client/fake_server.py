@@ -118,6 +118,8 @@ class FakeNode:
         self.reading.set()
         self.greeting = True
         """If false, the node sends no message about the leader on a new stream."""
+        self.shows_life = True
+        """If false, the node does not answer `keep_alive`."""
         self._leadership = Leadership()
         self._streams: set[_Stream] = set()
         self._server: grpc.aio.Server | None = None
@@ -226,6 +228,8 @@ class FakeNode:
     async def _read(self, requests: AsyncIterator[SessionRequest], stream: _Stream) -> None:
         await self.reading.wait()
         async for message in requests:
+            if message.keep_alive and self.shows_life:
+                stream.say(SessionResponse())
             kept = SessionRequest()
             kept.CopyFrom(message)
             del kept.calls[:]

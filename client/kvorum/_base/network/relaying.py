@@ -26,6 +26,9 @@ IS_OPTIONAL: Final = ("kvorum-optional", "true")
 """Metadata of a session: the client also works without this connection, so a node with many
 connections may refuse or close it."""
 
+WANTS_SIGNS_OF_LIFE: Final = ("kvorum-signs-of-life", "true")
+"""Metadata of an RPC whose pings a proxy or a relay may answer (kv.proto: next_bytes)."""
+
 HEAD_START_SECONDS: Final = 0.1
 """How long the client waits for a member before it also tries a relay. A firewall that drops
 packets causes no error, only this delay."""

@@ -14,14 +14,14 @@ import grpc.aio
 
 from kvorum import limits
 from kvorum._base.network.cluster_view import Route
-from kvorum._base.network.relaying import addressed_to
+from kvorum._base.network.relaying import WANTS_SIGNS_OF_LIFE, addressed_to
 from kvorum._base.network.stream_errors import WRITE_ERRORS
 from kvorum._base.protocol.namespaces import DEFAULT_GROUP, METADATA, stream_metadata
 from kvorum._transport.session.outbox import Outbox, OutgoingCall
 from kvorum.errors import Unavailable
 from kvorumpb.v1.kv_pb2 import Leadership, Reply, SessionRequest, SessionResponse
 
-_LONG_MESSAGE_BYTES: Final = 32 * limits.KIB
+LONG_MESSAGE_BYTES: Final = 32 * limits.KIB
 """Before a longer message, the session asks for empty responses (kv.proto: keep_alive), which
 prevent pings. At 100 kbit/s, a ping that waits behind such a message could time out."""
 _KEEP_ALIVE: Final = SessionRequest(keep_alive=True).SerializeToString()
@@ -30,6 +30,8 @@ _KEEP_ALIVE_REPEAT_SECONDS: Final = 30.0
 for at least twice this time."""
 PATH_CHECK_SECONDS: Final = 0.5
 """The pause between the empty messages to a silent node."""
+_SLOW_BYTES_PER_SECOND: Final = 12_500
+"""A sign of life can wait behind a message on a link of this speed, which is 100 kbit/s."""
 
 METHOD: Final = "/kvorumpb.v1.KV/Session"
 
@@ -86,7 +88,8 @@ class SessionStream[C: OutgoingCall]:
             on_answer: is called for the first message, and for each one with replies. It gets the
                 address, and the seconds that connecting or the last of these calls has taken.
         """
-        self.metadata: Final = (*addressed_to(route.member), *stream_metadata(group), *metadata)
+        relaying = (*addressed_to(route.member), WANTS_SIGNS_OF_LIFE) if route.member else ()
+        self.metadata: Final = (*relaying, *stream_metadata(group), *metadata)
         self.group: Final = group
         self.address: Final = route.address
         self.member: Final = route.member
@@ -115,7 +118,12 @@ class SessionStream[C: OutgoingCall]:
         self._owed_since: float | None = None
         """Since when the node owes an answer to calls that this session does not track, such as
         stale reads that went to another node. None after the next message of the node."""
-        self._must_write = False
+        self._must_write = self._must_ask = False
+        self._asked_at = -math.inf
+        self._questions = 0
+        """The requests for a sign of life since the last message of any kind."""
+        self._upload_bytes = self._download_bytes = 0
+        """The longest message since the session was idle, and the size of an announced one."""
         self._given_up = self._has_ended = False
         self._grace: asyncio.TimerHandle | None = None
 
@@ -159,6 +167,20 @@ class SessionStream[C: OutgoingCall]:
         if self._loop.time() > self._written_at + PATH_CHECK_SECONDS:
             self._must_write = True
             self._wake.set()
+
+    def ask_for_sign_of_life(self) -> float:
+        """Ask the node for an empty response, and return for how many seconds it has owed one.
+
+        Neither a proxy nor a relay can give this answer. The time counts in requests, so a blocked
+        event loop adds at most one step. It excludes what a slow link needs for long messages.
+        """
+        if (now := self._loop.time()) > self._asked_at + PATH_CHECK_SECONDS:
+            self._asked_at, self._must_ask = now, True
+            self._questions += 1
+            self._wake.set()
+        # During a longer upload, the node sends empty responses by itself.
+        transfer_bytes = min(self._upload_bytes, LONG_MESSAGE_BYTES) + self._download_bytes
+        return (self._questions - 1) * PATH_CHECK_SECONDS - transfer_bytes / _SLOW_BYTES_PER_SECOND
 
     def note_owed(self, since: float) -> None:
         """Record that the node has owed an answer since this time, to a call tracked elsewhere."""
@@ -206,8 +228,11 @@ class SessionStream[C: OutgoingCall]:
         return None if self._given_up else cause
 
     def _receive(self, response: SessionResponse) -> None:
-        if self.is_open and not response.replies and not response.ListFields():
-            return  # This only prevents pings. A leader that is cut off sends it, too.
+        self._questions, self._download_bytes = 0, response.next_bytes
+        if self.is_open and not (
+            response.replies or response.HasField("leadership") or response.HasField("part")
+        ):
+            return  # This is only a sign of life. A leader that is cut off sends it, too.
         self.heard_at = self._loop.time()
         self._owed_since = None
         sent_at = 0.0 if self.is_open else self.used_at
@@ -223,18 +248,25 @@ class SessionStream[C: OutgoingCall]:
             self._on_answer(self.address, self.heard_at - sent_at)
         if self.calls.has_unsent:
             self._wake.set()
+        elif not self.calls.in_flight:
+            self._upload_bytes = 0
 
     async def _write(self) -> None:
         """Send the messages. If flow control delays one, the next calls wait for it."""
         ask_again_at = -math.inf
         try:
             while not self._given_up:
+                if self._must_ask:
+                    self._must_ask = False
+                    await self._stream.write(_KEEP_ALIVE)
+                    continue
                 now = self._loop.time()
                 message = self.calls.next_message(now) if self.is_open else b""
-                if len(message) > _LONG_MESSAGE_BYTES and now >= ask_again_at:
+                if len(message) > LONG_MESSAGE_BYTES and now >= ask_again_at:
                     ask_again_at = now + _KEEP_ALIVE_REPEAT_SECONDS
                     await self._stream.write(_KEEP_ALIVE)
                 if message or self._must_write:
+                    self._upload_bytes = max(self._upload_bytes, len(message))
                     await self._stream.write(message)
                     self._written_at, self._must_write = self._loop.time(), False
                     continue

@@ -3,11 +3,11 @@
 // A unary RPC works with every node and every proxy, but costs the node several times as much as a
 // call on a session. An attempt therefore uses the session if it can, and never waits for one.
 import { connectivityState, status } from "@grpc/grpc-js";
-import type { Client, MethodDefinition, ServiceError } from "@grpc/grpc-js";
+import type { Client, Metadata, MethodDefinition, ServiceError } from "@grpc/grpc-js";
 import { type Dialer, metadataOf } from "./dialer.js";
 import { isFromNode, KvorumError, serviceError } from "../base/errors.js";
 import type { Leadership, TxnRequest } from "../generated/kvorumpb/v1/kv.js";
-import { pause, whyLeave } from "./health.js";
+import { anyNodeAnswers, pause, whyLeave } from "./health.js";
 import type { Identity } from "./identity.js";
 import { type Field, fieldOf, greetingOf, IDLE_MS, Session, type SessionOwner } from "./session.js";
 import { clearTimeout, performance, setTimeout } from "../base/timers.js";
@@ -20,6 +20,8 @@ const UNREACHABLE_PAUSE_MS = 5_000;
 /** After this time without a first message, a new connection to a Service may be luckier. */
 const OPENING_MS = 3_000;
 const SILENCE_TICK_MS = 100;
+/** A node confirms a call when it has arrived. A health check could overtake a larger one. */
+const MAX_CONFIRMED_BYTES = 64 << 10;
 
 export interface Outcome<Out> {
   failure: ServiceError | null;
@@ -91,6 +93,7 @@ export class Channel implements SessionOwner {
   private isWatched = false;
   private isChecking = false;
   private checkedAt = -Infinity;
+  private answering?: Promise<boolean>;
 
   /** `isGiven` is false for an address that only the nodes have named. */
   constructor(
@@ -130,9 +133,11 @@ export class Channel implements SessionOwner {
     return new Promise<Outcome<Out>>((resolve) => {
       let cancel: () => void;
       let timer: NodeJS.Timeout | undefined;
+      let lifeTimer: NodeJS.Timeout | undefined;
       const settle = (outcome: Outcome<Out>) => {
         this.attempts.delete(end);
         clearTimeout(timer);
+        clearTimeout(lifeTimer);
         resolve(outcome);
       };
       const end = (outcome: Outcome<never>) => {
@@ -144,8 +149,18 @@ export class Channel implements SessionOwner {
         if (failure?.code !== status.DEADLINE_EXCEEDED) this.silentSince = performance.now();
         settle({ failure, response: response as Out, by });
       };
+      const lifeMs = this.mayBeProxy ? this.owner.patienceMs : undefined;
+      const leaveIf = (isSilent: () => Promise<boolean>) => {
+        lifeTimer = setTimeout(async () => {
+          const mustLeave = await isSilent();
+          if (!this.attempts.has(end)) return;
+          if (mustLeave) end({ failure: this.silence("gives no sign of life") });
+          else lifeTimer?.refresh();
+        }, lifeMs).unref();
+      };
       if (stream) {
         const { session, field } = stream;
+        if (lifeMs) leaveIf(async () => !(await session.showsLife(lifeMs)));
         cancel = session.send(field, bytes, isWrite, ms, (failure, response, isEnd) => {
           if (isWrite && failure?.code === status.UNAVAILABLE) this.refusedAt = performance.now();
           answer(failure, response, isEnd ? "end" : "reply");
@@ -153,16 +168,23 @@ export class Channel implements SessionOwner {
         const expire = () => end({ failure: this.silence("has not answered in time") });
         timer = setTimeout(expire, Math.max(Math.ceil(ms), 1));
       } else {
-        const call = this.connect().makeUnaryRequest(
+        const client = this.connect();
+        const wantsHeaders = lifeMs !== undefined && bytes.length <= MAX_CONFIRMED_BYTES;
+        const call = client.makeUnaryRequest(
           method.path,
           (same: Buffer) => same,
           method.responseDeserialize,
           bytes,
-          metadataOf(this.owner.token),
+          this.metadata(wantsHeaders),
           { deadline: Date.now() + ms },
           answer,
         );
         cancel = () => call.cancel();
+        if (wantsHeaders) {
+          let hasArrived = false;
+          call.once("metadata", () => (hasArrived = true));
+          leaveIf(async () => !hasArrived && (await this.answers(client, lifeMs)) && !hasArrived);
+        }
       }
       if (!this.attempts.size) this.silentSince = this.usedAt;
       this.attempts.add(end);
@@ -269,6 +291,25 @@ export class Channel implements SessionOwner {
     return this.isGiven && this.owner.hasOneAddress;
   }
 
+  /** Whether each RPC of this connection may reach another node. */
+  private get mayBeProxy(): boolean {
+    return this.isGiven && !this.leadership?.members.includes(this.address);
+  }
+
+  private metadata(wantsSignsOfLife: boolean): Metadata {
+    const metadata = metadataOf(this.owner.token);
+    if (wantsSignsOfLife) metadata.set("kvorum-signs-of-life", "true");
+    return metadata;
+  }
+
+  /** Whether any node answers a new RPC. If none does, `check` decides about all attempts. */
+  private async answers(client: Client, ms: number): Promise<boolean> {
+    if (client !== this.client) return true; // The channel has left this connection.
+    if (!this.isReady) return false;
+    this.answering ??= anyNodeAnswers(client, ms).finally(() => (this.answering = undefined));
+    return this.answering;
+  }
+
   private connect(): Client {
     if (!this.client) {
       this.client = this.owner.dialer.dial(this.address);
@@ -287,7 +328,7 @@ export class Channel implements SessionOwner {
   }
 
   private openSession(): void {
-    const metadata = metadataOf(this.owner.token);
+    const metadata = this.metadata(this.mayBeProxy && this.owner.patienceMs !== undefined);
     // A name that is no valid metadata is no valid namespace either, as the first call will learn.
     metadata.set("kvorum-namespace", this.owner.namespace.replace(/[^!-~]/g, "?"));
     this.state = { name: "streaming", session: new Session(this.connect(), metadata, this) };

@@ -5,6 +5,9 @@
 // ready while the next node is. In an outage, they wait: only the node can tell that a write was
 // not applied. A node that is not connected yet counts as not ready, because all connections may
 // be slow.
+//
+// Behind a proxy, any node may answer the health check. There, the node that has a call must show
+// itself that it is alive: with the headers of a unary call, or with a message on the session.
 import { type Client, connectivityState } from "@grpc/grpc-js";
 import { nextTurn, sleep } from "../base/timers.js";
 
@@ -24,6 +27,20 @@ export async function whyLeave(client: Client, dialNext: () => Client | undefine
   const next = health.equals(NOT_SERVING) ? dialNext() : undefined;
   if (!next) return undefined;
   return (await checkHealth(next, ms))?.equals(SERVING) ? "is not ready" : undefined;
+}
+
+let turn = 0;
+
+/**
+ * Whether any node behind a proxy answers within `ms`. The number of checks varies. Otherwise, a
+ * proxy that takes turns could give each retry of a call to the same frozen node.
+ */
+export function anyNodeAnswers(client: Client, ms: number): Promise<boolean> {
+  const checks = Array.from({ length: 2 + (turn++ % 3) }, () => checkHealth(client, ms));
+  return new Promise((resolve) => {
+    for (const check of checks) void check.then((answer) => answer && resolve(true));
+    void Promise.all(checks).then(() => resolve(false));
+  });
 }
 
 /** Returns undefined after a silence. An error is an empty answer: busy nodes refuse checks. */

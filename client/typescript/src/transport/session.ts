@@ -7,10 +7,16 @@ import { status } from "@grpc/grpc-js";
 import type { Client, ClientDuplexStream, Metadata, ServiceError } from "@grpc/grpc-js";
 import { Batching } from "./batching.js";
 import { errorOfReply, serviceError } from "../base/errors.js";
-import { KVService, Reply, type SessionResponse } from "../generated/kvorumpb/v1/kv.js";
+import {
+  KVService,
+  Reply,
+  SessionRequest,
+  type SessionResponse,
+} from "../generated/kvorumpb/v1/kv.js";
 import type { Leadership, ReplyPart, TxnRequest } from "../generated/kvorumpb/v1/kv.js";
 import { clearTimeout, performance, setImmediate, setTimeout } from "../base/timers.js";
 import { untraced } from "../base/tracing.js";
+import { pause } from "./health.js";
 
 /** A session ends after this time without use. */
 export const IDLE_MS = 1_000;
@@ -22,6 +28,8 @@ const MAX_CALL_BYTES = 64 << 10;
 const MAX_MESSAGE_BYTES = 512 << 10;
 /** The results of so many operations fit into the 4 KiB that the cluster keeps for a retry. */
 const MAX_OPERATIONS = 128;
+/** A sign of life can wait behind a long response on a link of this speed, which is 100 kbit/s. */
+const SLOW_BYTES_PER_MS = 12.5;
 /** A write with such an error was executed, such as an addition beyond the bounds of a counter. */
 const EXECUTED = [status.OUT_OF_RANGE, status.ALREADY_EXISTS];
 
@@ -81,6 +89,9 @@ export class Session {
   private isFlushPlanned = false;
   private flushTimer?: NodeJS.Timeout;
   private lastId = 0;
+  /** Until when the last message shows that the node is alive. */
+  private aliveAt = -Infinity;
+  private checking?: Promise<boolean>;
   private usedAt = performance.now();
   private timer: NodeJS.Timeout;
   private state: "active" | "retired" | "ended" = "active";
@@ -125,6 +136,19 @@ export class Session {
     return () => this.forget(id);
   }
 
+  /** Whether the node answers an empty request within `ms`, which no proxy can do for it. */
+  showsLife(ms: number): Promise<boolean> {
+    const ask = async () => {
+      const askedAt = performance.now();
+      if (!this.isActive) return true; // A retired stream cannot ask.
+      const request = SessionRequest.fromPartial({ keepAlive: true });
+      this.stream.write(Buffer.from(SessionRequest.encode(request).finish()));
+      await pause(ms);
+      return this.aliveAt >= askedAt;
+    };
+    return (this.checking ??= ask().finally(() => (this.checking = undefined)));
+  }
+
   /** Counts as a use, so that the node goes on to report the leader. */
   keepOpen(): void {
     this.usedAt = performance.now();
@@ -163,7 +187,8 @@ export class Session {
     [this.unsent, this.unsentBytes, this.hasUnsentReads] = [[], 0, false];
   }
 
-  private receive({ leadership, replies, part }: SessionResponse): void {
+  private receive({ leadership, replies, part, nextBytes }: SessionResponse): void {
+    this.aliveAt = performance.now() + nextBytes / SLOW_BYTES_PER_MS;
     const hasNewLeader = leadership && this.isOpen;
     this.isOpen = true;
     if (leadership && this.isActive) this.owner.onLeadership(this, leadership);

@@ -891,7 +891,8 @@ class SessionRequest(_message.Message):
     keep_alive: _builtins.bool
     """Asks for an empty response now and every two seconds, until the client has sent nothing for a
     minute. Send this in a message of its own before much data. gRPC pings a silent node, and on a
-    slow link the ping would time out behind the data.
+    slow link the ping would time out behind the data. The response also shows that the node is
+    alive, if a proxy answers the pings.
     """
     @_builtins.property
     def calls(self) -> _containers.RepeatedCompositeFieldContainer[Global___Call]: ...
@@ -1055,6 +1056,13 @@ class SessionResponse(_message.Message):
     REPLIES_FIELD_NUMBER: _builtins.int
     LEADERSHIP_FIELD_NUMBER: _builtins.int
     PART_FIELD_NUMBER: _builtins.int
+    NEXT_BYTES_FIELD_NUMBER: _builtins.int
+    next_bytes: _builtins.int
+    """The size of the next response, if it is above 32 KiB. A client that waits for the answer to
+    `keep_alive` can thus tell a slow link from a silent node. Only sent on a session with the
+    metadata `kvorum-signs-of-life: true`, in a response of its own. With the same metadata, a
+    unary call of this service gets its initial metadata as soon as its request has arrived.
+    """
     @_builtins.property
     def replies(self) -> _containers.RepeatedCompositeFieldContainer[Global___Reply]: ...
     @_builtins.property
@@ -1071,10 +1079,11 @@ class SessionResponse(_message.Message):
         replies: _abc.Iterable[Global___Reply] | None = ...,
         leadership: Global___Leadership | None = ...,
         part: Global___ReplyPart | None = ...,
+        next_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["leadership", b"leadership", "part", b"part"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["leadership", b"leadership", "part", b"part", "replies", b"replies"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["leadership", b"leadership", "next_bytes", b"next_bytes", "part", b"part", "replies", b"replies"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
