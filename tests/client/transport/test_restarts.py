@@ -143,7 +143,7 @@ stores = []
 for _ in range(10):
     stores.append(kvorum.open_sync(target, timeout=30))
     stores[-1].put("a", 1)
-print(len(readers) <= 3)
+print(0 < len(readers) <= 3)
 
 gate = primitives.SimpleQueue()
 

@@ -20,7 +20,7 @@ from kvorum._base.network.named_channel import NamedChannel
 from kvorum._base.network.token_channel import TokenChannel
 from kvorum._base.platform import forks, uninstrumented
 from kvorum._base.platform.clocks import monotonic
-from kvorum._base.platform.poller import prepare_poller
+from kvorum._base.platform.poller import check_poller, prepare_poller
 from kvorum._base.security.connection import Security
 
 type Dial = Callable[..., grpc.aio.Channel]
@@ -93,8 +93,11 @@ def connect(
 
     Raises:
         Closed: this process was forked while gRPC was running.
+        KvorumError: this version of grpcio cannot be used here (grpc_version.py).
     """
     forks.check()
+    check_poller()
+    uninstrumented.check()
 
     def connect_to(addresses: Addresses) -> grpc.aio.Channel:
         return _connect_async(

@@ -20,6 +20,7 @@
     poller.py              adapts the poller of grpc.aio
     poller_socket.py       keeps its events from waking the threads of all stores
     grpc_stream.py         a gRPC stream that the calling thread drives itself
+    grpc_version.py        the error for a version of gRPC with other internals
     uninstrumented.py      gRPC's channels and servers without the wrappers of tracing libraries
 
 The node uses this package too. It imports only errors.py and limits.py from the rest of the client.

@@ -17,6 +17,7 @@ Rules:
 - A child never uses or frees an object of its parent that has a thread or a file descriptor.
 - A child detects the fork by its process ID, because uWSGI runs no hooks by default.
 - If gRPC was running nevertheless, the child refuses to connect.
+- If gRPC's threads have unknown names, each native thread that has begun since counts as one.
 """
 
 import asyncio
@@ -30,7 +31,7 @@ from types import FrameType
 from typing import Final, Protocol
 from weakref import WeakKeyDictionary, WeakSet
 
-from kvorum._base.platform import descriptors, system
+from kvorum._base.platform import descriptors, grpc_version, system
 from kvorum._base.platform.clocks import monotonic
 from kvorum._base.platform.os_threads import after_exit_handlers, python_threads
 from kvorum._base.platform.primitives import (
@@ -88,6 +89,8 @@ class _Process:
         """gRPC was running at the last fork."""
         self.is_shared = False
         """Another library has kept gRPC running. It must not delay each further fork."""
+        self.has_unknown_threads = False
+        """gRPC was seen running without a thread of a known name."""
         self.older_threads: set[int] = set()
         """Native threads that ran before gRPC did, such as those of RocksDB."""
         self.channels: Final[WeakSet[object]] = WeakSet()
@@ -170,9 +173,11 @@ def check() -> None:
         "or load the program in each worker (gunicorn without --preload, uWSGI with --lazy-apps, "
         "Celery with --pool threads, multiprocessing with spawn)"
     )
+    is_unsure = _this_process().has_unknown_threads
     raise Closed(
         "this process was forked while a connection was open, and gRPC does not work after that: "
         + advice
+        + (f". kvorum may be mistaken: {grpc_version.advice()}" if is_unsure else "")
     )
 
 
@@ -214,6 +219,7 @@ def _this_process() -> _Process:
         # Without hooks, `has_connected` can be outdated, and the threads of the parent are listed.
         was_running = parent.was_running or bool(parent.channels) or _has_poller()
         child = _Process(is_unusable=parent.is_unusable or was_running)
+        child.has_unknown_threads = parent.has_unknown_threads
         if _process is parent:  # Another thread may have been faster.
             _process = child
             descriptors.give_up_inherited()
@@ -244,6 +250,9 @@ def _disconnect() -> None:
     process = _this_process()
     process.forking.acquire()
     process.forker = thread_id()
+    if process.channels and (names := _native_threads().values()):
+        # Look again, because the last channel may have been freed in the meantime.
+        process.has_unknown_threads = _THREADS.isdisjoint(names) and bool(process.channels)
     here = running_loop()
     done: SimpleQueue[object] = SimpleQueue()
 
@@ -293,7 +302,10 @@ def _has_poller() -> bool:
 
 
 def _has_ended() -> bool:
-    return not _has_poller() and _THREADS.isdisjoint(_native_threads().values())
+    process, threads = _this_process(), _native_threads()
+    if process.has_unknown_threads and not threads.keys() <= process.older_threads:
+        return False
+    return not _has_poller() and _THREADS.isdisjoint(threads.values())
 
 
 def _wait_until(condition: Callable[[], bool], seconds: float) -> bool:

@@ -20,6 +20,13 @@ import grpc
 from kvorum._base.platform.primitives import RLock
 
 _cygrpc: Final[Any] = sys.modules.get("grpc._cython.cygrpc")
+_used_later: Final = attrgetter(
+    "IntegratedCall.operate",
+    "IntegratedCall.cancel",
+    "BatchOperationEvent.tag",
+    "ReceiveMessageOperation.message",
+)
+"""The lack of one of these names must show before a write has been sent."""
 
 
 class Unsupported(Exception):
@@ -69,6 +76,7 @@ class BlockingStream:
             self._send = _cygrpc.SendMessageOperation
             self._receive = _cygrpc.ReceiveMessageOperation
             self._cancelled = _cygrpc.StatusCode.cancelled
+            _used_later(_cygrpc)
             batches = (
                 ((_cygrpc.SendInitialMetadataOperation(metadata, 0),), None),
                 ((_cygrpc.ReceiveInitialMetadataOperation(0),), None),

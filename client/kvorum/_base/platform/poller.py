@@ -20,6 +20,7 @@ thread or the socket, so this module replaces two functions in gRPC's extension 
   must survive an event whose loop is closed, or no call of the process would be answered again.
 
 If a version of gRPC lacks the module or does not use these functions, its poller stays as it is.
+Under gevent, it would then stop the process, so `check_poller` refuses such a version.
 """
 
 import _socket
@@ -36,17 +37,31 @@ from typing import Any
 from kvorum._base.platform.fork_handlers import initialize_grpc
 from kvorum._base.platform.forks import POLLER
 from kvorum._base.platform.greenlets import active_gevent
+from kvorum._base.platform.grpc_version import unknown_grpcio
 from kvorum._base.platform.os_threads import OSThread, loops_watch_sockets
 from kvorum._base.platform.poller_socket import PollerSocket
 
 
 def prepare_poller() -> None:
     """Call this before a channel or a server is created. A running poller does not change."""
+    check_poller()
     initialize_grpc()
-    extension = getattr(sys.modules.get("grpc._cython.cygrpc"), "__dict__", {})
+    extension = _extension()
     extension["socket"] = SimpleNamespace(**vars(socket) | {"socketpair": _create_sockets})
     if active_gevent() is not None or not loops_watch_sockets():
         extension["threading"] = SimpleNamespace(**vars(threading) | {"Thread": _create_thread})
+
+
+def check_poller() -> None:
+    """Raise `KvorumError` if gevent is active, and the poller cannot get a real thread."""
+    extension = _extension()
+    is_known = "threading" in extension and hasattr(extension.get("PollerCompletionQueue"), POLLER)
+    if not is_known and active_gevent() is not None:
+        raise unknown_grpcio("gevent")
+
+
+def _extension() -> dict[str, Any]:
+    return getattr(sys.modules.get("grpc._cython.cygrpc"), "__dict__", {})
 
 
 def log_unless_spurious(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:

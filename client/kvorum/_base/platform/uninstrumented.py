@@ -9,18 +9,32 @@ useless, because one stream carries the calls of many requests. kvorum has its o
 import inspect
 import sys
 from collections.abc import Callable
-from typing import Final, cast
+from typing import Final, NoReturn, cast
 
 import grpc
 import grpc.aio
 
+from kvorum._base.platform.grpc_version import unknown_grpcio
+
 
 def _defined_in[F: Callable[..., object]](module: str, name: str, public: F) -> F:
-    """Return the original of a function of grpc.aio, or `public` if gRPC has moved the original.
+    """Return the original of a function of grpc.aio.
 
-    The wrappers of OpenTelemetry do not refer to the functions that they replace.
+    If gRPC has moved it, `public` must be the original or refer to it. The wrappers of
+    OpenTelemetry do not, so the result then raises an error.
     """
-    return cast("F", getattr(sys.modules.get(module), name, public))
+    original = getattr(sys.modules.get(module), name, None) or inspect.unwrap(public)
+    return cast("F", original if original.__module__.startswith("grpc.") else _refuse)
+
+
+def check() -> None:
+    """Raise the error of the channels' functions now, because they may be called in a task."""
+    if _refuse in (insecure_channel, secure_channel):
+        _refuse()
+
+
+def _refuse(*_: object, **__: object) -> NoReturn:
+    raise unknown_grpcio("a library that traces gRPC")
 
 
 server: Final = _defined_in("grpc.aio._server", "server", grpc.aio.server)
