@@ -7,7 +7,7 @@ import pytest
 from kvorum import KV
 from kvorum._transport.cluster.leadership import LeaderView
 from tests.support.client.fake_server import Nodes, silent
-from tests.support.eventually import eventually, eventually_fails
+from tests.support.eventually import eventually_fails
 
 
 def test_the_highest_term_wins() -> None:
