@@ -28,6 +28,9 @@ type Meta = dict[str, Any]
 _logger: Final = logging.getLogger("kvorum.integrations.celery")
 
 _SHORT_SECONDS: Final = 1.0
+_WATCHED_EARLIER: Final = 100
+"""How many earlier tasks a caller watches, to learn of a failure at once. The failure of another
+one in a large header is raised when the chord has ended."""
 
 _watched: Final[ContextVar[Mapping[str, Meta] | None]] = ContextVar("watched", default=None)
 """While a caller waits, Celery asks for the states of all earlier tasks of a chain, again and
@@ -187,7 +190,7 @@ class Backend(BaseBackend):  # type: ignore[misc]  # Celery has no types
         pause = interval or 0.5
         next_call = time.monotonic() + pause
         pending = set(ids)
-        by_key = {self._key(task): task for task in (*ids, *earlier)}
+        by_key = {self._key(task): task for task in (*ids, *earlier[:_WATCHED_EARLIER])}
         known = {task: _pending() for task in earlier}
         with closing(Updates(self._settings.store, list(by_key))) as updates:
             while pending:
