@@ -1,4 +1,4 @@
-"""Real workers of Celery with each pool."""
+"""Real workers of Celery with each pool. test_celery_faults.py has the long tests."""
 
 from pathlib import Path
 

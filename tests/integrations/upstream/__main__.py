@@ -1,4 +1,4 @@
-"""Runs the test suites of Django, channels_redis, cachelib, Flask-Caching and limits with kvorum.
+"""Runs the test suites of Django, Celery and other libraries with kvorum.
 
     .venv/bin/python -m tests.integrations.upstream                       memory:, then three nodes
     .venv/bin/python -m tests.integrations.upstream --target kvorum://h1  one store
@@ -37,6 +37,8 @@ class Suite:
     """Tests that are left out, and why."""
     requirements: Sequence[str] = ("pytest-xprocess",)
     """What the tests import beyond our environment."""
+    folder: str = "tests"
+    needs_cluster: bool = False
 
 
 PYTEST = ("-m", "pytest", "-q", "-ra", "-p", "no:kvorum", "-p", "no:asyncio")
@@ -44,6 +46,7 @@ NEEDS_CLASS = "expects an instance of SimpleCache or of its serializer"
 READS_ATTRIBUTE = "reads a private attribute of SimpleCache"
 OTHER_BACKENDS = "needs the client libraries of other backends"
 OF_CHANNELS_REDIS = "uses the internals of channels_redis"
+READS_REDIS = "looks for the keys of the result backend in Redis"
 TOO_LARGE = "needs a moving window with 1,000,000 hits; kvorum refuses more than 10,000"
 
 SUITES = {
@@ -59,6 +62,25 @@ SUITES = {
             "django_tasks_tests.py": "tasks/test_kvorum.py",
         },
         ("runtests.py", "--settings=kvorum_settings", "--parallel=1", "tasks.test_kvorum"),
+    ),
+    "kombu": Suite(
+        "kombu",
+        {"kombu_tests.py": "integration/test_kvorum.py"},
+        (*PYTEST, "-W", "ignore", "integration/test_kvorum.py"),
+        requirements=("pytest-rerunfailures",),
+        folder="t",
+    ),
+    "celery": Suite(
+        "celery",
+        {"celery_plugin.py": "redis_kvorum.py"},
+        (
+            *(*PYTEST, "-p", "redis_kvorum", "-p", "celery.contrib.pytest"),
+            *("integration/test_canvas.py", "integration/test_tasks.py"),
+        ),
+        {"t/integration/test_canvas.py::test_chord::test_chord_on_error": READS_REDIS},
+        ("pytest-rerunfailures",),
+        folder="t",
+        needs_cluster=True,
     ),
     "cachelib": Suite(
         "cachelib", {"cachelib_tests.py": "test_kvorum.py"}, (*PYTEST, "test_kvorum.py")
@@ -125,7 +147,7 @@ def download(suite: Suite, directory: Path) -> Path:
     [archive] = directory.glob("*.tar.gz")
     with tarfile.open(archive) as contents:
         contents.extractall(directory, filter="data")
-    [tests] = directory.glob("*/tests")
+    [tests] = directory.glob(f"*/{suite.folder}")
     for ours, theirs in suite.adapters.items():
         shutil.copy(ADAPTERS / ours, tests / theirs)
     pip("install", "--no-deps", "--target", str(tests), *suite.requirements)
@@ -137,6 +159,9 @@ def pip(*arguments: str) -> None:
 
 
 def passes(suite: Suite, tests: Path, target: str) -> bool:
+    if suite.needs_cluster and not target.startswith("kvorum://"):
+        print(f"\n{suite.package} is left out with {target}: it needs a cluster", flush=True)
+        return True
     print(f"\n{suite.package} with {target}", flush=True)
     environment = {**os.environ, "KVORUM_TARGET": target, "PYTHONPATH": str(tests)}
     for test, reason in suite.excluded.items():
