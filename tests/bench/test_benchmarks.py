@@ -56,6 +56,8 @@ BENCHMARKS = {
     },
     "watches --watches 40 --seconds 0.1 --tokens 1": {"case", "client"},
     "streams --rounds 1 --seconds 0.05 --readers 3 --length 200": {"case", "servers_cpu_us"},
+    "celery-tasks --rounds 1 --seconds 0.1": {"per_second", "worker_cpu_ms", "result_p50_ms"},
+    "celery-idle --workers 2 --seconds 0.4": {"workers", "idle_cores"},
     "group-send --rounds 1 --seconds 0.05 --sockets 3": {"case", "servers_cpu_us"},
     "stalls --scale 0.005": {"case", "longest_ms", "total_ms", "errors"},
     "job-workers --workers 2 --jobs 2": {"calls", "nodes_cpu_ms", "start_p50_ms"},
