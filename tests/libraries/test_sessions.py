@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.library_programs import Runner
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(900)]
 
 DJANGO = """
     import copy
