@@ -9,6 +9,7 @@ import pytest
 
 import kvorum
 from kvorum._programs.local_cluster.cluster import LocalCluster
+from kvorum.errors import Overloaded
 from tests.support.client.fake_watches import (
     WatchingNode,
     balancer_with_a_refusing_node,
@@ -219,6 +220,27 @@ async def test_the_watches_that_a_full_node_begins_one_by_one_share_few_streams(
             for _ in range(12):
                 assert await ts(OPENING) is True
             assert (n1.open_streams, n1.open_watches) == (4, 12)
+
+
+@pytest.mark.parametrize("turn", [0, 1])
+async def test_watches_begin_at_a_leader_that_invites_them_and_leave_it_if_it_refuses(
+    example: Path, turn: int
+) -> None:
+    async with WatchingNode("n1") as n1, WatchingNode("n2") as n2:
+        n1.lead(term=1)
+        n1._leadership.invites_watches = True
+        n2.follow(n1, term=1)
+        async with connected(example, opening="open", target=f"{n1.address},{n2.address}") as ts:
+            await ts(f"kv.connection.feeds.turn = {turn}")
+            await ts("kv.connection.feeds.nodes.listen()")
+            async with asyncio.timeout(DEADLINE_SECONDS):
+                while await ts("kv.connection.feeds.nodes.invitation ?? ''") != n1.address:
+                    pass
+            assert await ts(OPENING) is True
+            assert (n1.open_watches, n2.open_watches) == (1, 0)
+            n1.watch_script = lambda _: [Overloaded("full")]
+            assert await ts(OPENING) is True
+            assert (n1.open_watches, n2.open_watches) == (1, 1)
 
 
 async def test_a_watch_cannot_begin_in_an_outage(example: Path) -> None:

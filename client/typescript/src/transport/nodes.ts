@@ -62,6 +62,12 @@ export class Nodes implements ChannelOwner {
     return [...new Set([...this.given, this.current].map(({ address }) => address))];
   }
 
+  /** The address of the leader, if it invites the watches of this client. */
+  get invitation(): string | undefined {
+    const { report, address } = this.current;
+    return report?.invitesWatches && report.address === address ? address : undefined;
+  }
+
   /** A session has the token with which it was opened, so a new token needs new sessions. */
   useToken(token: string): void {
     if (token !== this.token) for (const channel of this.channels) channel.endSession();

@@ -7,6 +7,7 @@
 // A new watch joins an open stream at once, unless its node has refused a watch. The watches that
 // have lost their node wait in one queue, and try the nodes in batches. The streams share
 // connections, but not those of the calls, which large changes would delay.
+// The first stream goes to the leader if it invites the watches, because it has each change first.
 // feed.ts has the rules of one watch, and feed-stream.ts those of a stream.
 import { randomInt } from "node:crypto";
 import { type Client, connectivityState } from "@grpc/grpc-js";
@@ -116,6 +117,7 @@ class GroupFeeds implements FeedOwner, StreamOwner {
   /** A watch whose revision a node has not reached, until the leader is asked. */
   private doubted?: Feed;
   private attempts = 0;
+  private hasLostNode = false;
 
   constructor(
     private readonly all: Feeds,
@@ -148,6 +150,7 @@ class GroupFeeds implements FeedOwner, StreamOwner {
   }
 
   retry(feeds: Feed[], route: Route, error: KvorumError): void {
+    this.hasLostNode = true;
     if (route.address === this.address) this.all.turn += 1;
     if (error.reason === "FUTURE_REVISION") this.doubted = feeds[0];
     this.failed = { route, error };
@@ -171,8 +174,9 @@ class GroupFeeds implements FeedOwner, StreamOwner {
   }
 
   private get address(): string {
-    const addresses = this.all.nodes.entrances;
-    return addresses[this.all.turn % addresses.length];
+    const { entrances, invitation } = this.all.nodes;
+    if (invitation && !this.hasLostNode) return invitation;
+    return entrances[this.all.turn % entrances.length];
   }
 
   /** Adds the watches to a stream, and returns it. Undefined if they have failed instead. */
