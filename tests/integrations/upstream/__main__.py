@@ -46,7 +46,9 @@ NEEDS_CLASS = "expects an instance of SimpleCache or of its serializer"
 READS_ATTRIBUTE = "reads a private attribute of SimpleCache"
 OTHER_BACKENDS = "needs the client libraries of other backends"
 OF_CHANNELS_REDIS = "uses the internals of channels_redis"
-READS_REDIS = "looks for the keys of the result backend in Redis"
+READS_REDIS = "looks for the keys or subscriptions of the result backend in Redis"
+OF_REDIS_BACKEND = "tasks.py::test_task_redis_result_backend::test_asyncresult_"
+ALSO_WITH_REDIS = "fails with Redis too"
 TOO_LARGE = "needs a moving window with 1,000,000 hits; kvorum refuses more than 10,000"
 
 SUITES = {
@@ -77,7 +79,17 @@ SUITES = {
             *(*PYTEST, "-p", "redis_kvorum", "-p", "celery.contrib.pytest"),
             *("integration/test_canvas.py", "integration/test_tasks.py"),
         ),
-        {"t/integration/test_canvas.py::test_chord::test_chord_on_error": READS_REDIS},
+        {
+            f"t/integration/test_{name}": reason
+            for name, reason in {
+                "canvas.py::test_chord::test_chord_on_error": READS_REDIS,
+                f"{OF_REDIS_BACKEND}forget_cancels_subscription": READS_REDIS,
+                f"{OF_REDIS_BACKEND}get_cancels_subscription": READS_REDIS,
+                "tasks.py::test_tasks::test_revoked_by_headers_complex_canvas": ALSO_WITH_REDIS,
+                "tasks.py::test_trace_log_arguments::test_task_success": ALSO_WITH_REDIS,
+                "tasks.py::test_trace_log_arguments::test_task_failed": ALSO_WITH_REDIS,
+            }.items()
+        },
         ("pytest-rerunfailures",),
         folder="t",
         needs_cluster=True,

@@ -24,3 +24,10 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
     command = ("redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", "")
     server = subprocess.Popen(command, stdout=subprocess.DEVNULL)
     early_config.add_cleanup(server.kill)
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Celery expects this failure only if the URL of the backend begins with "redis://"."""
+    for item in items:
+        if item.name == "test_error_propagates_from_chord":
+            item.add_marker(pytest.mark.xfail(reason="fails with Redis too", strict=False))
