@@ -27,7 +27,6 @@ markdown_extensions:
   - pymdownx.highlight
   - pymdownx.superfences
 plugins:
-  - meta  # reads docs/architecture/.meta.yml
   - search
   - mkdocstrings:
       handlers:
@@ -148,7 +147,6 @@ nav:
       - Node.js API: reference/node-js.md
       - Other languages:
           - writing-a-client.md
-          - patterns/protocol.md
           - reference/etcd.md
       - Patterns:
           - reference/patterns.md
@@ -181,24 +179,3 @@ nav:
           - reference/console.md
           - reference/compatibility.md
           - reference/platforms.md
-  - Architecture:
-      - architecture/index.md
-      - architecture/client.md
-      - architecture/call-path.md
-      - architecture/write-path.md
-      - architecture/read-path.md
-      - architecture/forwarding.md
-      - architecture/raft.md
-      - architecture/state-machine.md
-      - architecture/time.md
-      - architecture/watches.md
-      - architecture/slices.md
-      - architecture/prefetching.md
-      - architecture/storage.md
-      - architecture/namespaces.md
-      - architecture/sharing.md
-      - architecture/process.md
-      - architecture/catalog.md
-      - architecture/etcd.md
-      - architecture/testing.md
-      - architecture/extending.md

@@ -1,4 +1,4 @@
-"""Checks which package may import which (docs/architecture/index.md).
+"""Checks which package may import which (architecture/index.md).
 
 All imports count, also those inside functions and those for type checkers.
 """

@@ -34,7 +34,11 @@ target = stores.target
 ROOT = Path(__file__).parents[1]
 
 PAGES = ["README.md", *sorted(str(page.relative_to(ROOT)) for page in ROOT.glob("docs/**/*.md"))]
+ARCHITECTURE = sorted(str(page.relative_to(ROOT)) for page in ROOT.glob("architecture/*.md"))
+PROTOCOL = ["proto/patterns.md", "proto/writing-a-client.md"]
 PAGES_FOR_DEVELOPERS = [
+    *ARCHITECTURE,
+    *PROTOCOL,
     "ARCHITECTURE.md",
     "CONTRIBUTING.md",
     "releases/formats.md",
@@ -52,17 +56,13 @@ def keeps(line: str, promise: str) -> bool:
 
 WITHOUT_PROGRAMS = {
     *("docs/chaos.md", "docs/install.md", "docs/limits.md", "docs/performance.md"),
-    *("docs/console.md", "docs/etcd.md", "docs/other-languages.md", "docs/patterns/protocol.md"),
+    *("docs/console.md", "docs/etcd.md", "docs/other-languages.md"),
     *("docs/glossary.md", "docs/faq.md", "docs/changelog.md", "docs/writing-a-client.md"),
     "docs/overlapping-requests.md",  # a rule, whose examples are in the pages of the frameworks
     "docs/jobs-over-http.md",  # tests/e2e/web/test_job_routes.py runs its route
     "docs/node-js.md",  # tests/typescript runs its code
     "docs/django.md",  # tests/e2e/local/test_install.py runs its files
-    *(
-        page
-        for page in PAGES
-        if page.startswith(("docs/architecture/", "docs/operations/", "docs/reference/"))
-    ),
+    *(page for page in PAGES if page.startswith(("docs/operations/", "docs/reference/"))),
 }
 """Pages that contain only commands or tables."""
 
@@ -246,15 +246,15 @@ def test_the_files_folders_and_tests_that_a_page_names_exist(page: str) -> None:
     assert [test for test in tests if test not in all_definitions()] == []
 
 
-@pytest.mark.parametrize("page", [page for page in PAGES if "/architecture/" in page])
+@pytest.mark.parametrize("page", ARCHITECTURE)
 def test_the_methods_that_a_page_names_exist(page: str) -> None:
     methods = re.findall(r"`([A-Z]\w+)\.([a-z_]+)`", prose_of(page))
     assert [method for method in methods if not all_definitions().issuperset(method)] == []
 
 
 def test_the_diagram_and_the_tables_of_the_layers_have_every_package() -> None:
-    overview = (ROOT / "docs/architecture/index.md").read_text()
-    diagram = (ROOT / "docs/architecture/diagrams/layers.mmd").read_text()
+    overview = (ROOT / "architecture/index.md").read_text()
+    diagram = (ROOT / "architecture/diagrams/layers.mmd").read_text()
     packages = {
         f"{path.parent.name}/"
         for root in ("client/kvorum", "node/kvorum_node")
@@ -276,6 +276,7 @@ def find(name: str) -> list[str]:
 def all_paths() -> list[str]:
     """Each path begins with a slash, and those of folders also end with one."""
     trees = ("client", "deploy", "docs", "examples", "node", "proto", "releases", "tests", "tools")
+    trees += ("architecture",)
     paths = [*ROOT.iterdir(), *(path for tree in trees for path in (ROOT / tree).rglob("*"))]
     # After a move, git leaves the old folder behind if it contains compiled files.
     files = [path.relative_to(ROOT) for path in paths if path.is_file() and path.suffix != ".pyc"]
@@ -325,7 +326,9 @@ def root_command() -> Any:
     return typer.main.get_command(app)
 
 
-@pytest.mark.parametrize("page", [page for page in (*DEPLOYMENTS, *PAGES) if commands_of(page)])
+@pytest.mark.parametrize(
+    "page", [page for page in (*ARCHITECTURE, *PROTOCOL, *DEPLOYMENTS, *PAGES) if commands_of(page)]
+)
 def test_the_commands_of_a_page_exist_with_their_options(page: str) -> None:
     commands: dict[str, set[str]] = {}
     for line in commands_of(page):

@@ -11,6 +11,7 @@ from tests.support.pages import ROOT, anchors_of
 from tools.generate import diagrams, manual
 
 DOCS = ROOT / "docs"
+PAGES = [*DOCS.rglob("*.md"), *ROOT.glob("architecture/*.md"), *ROOT.glob("proto/*.md")]
 
 PROCEDURE = """\
 1. Stop the node:
@@ -53,7 +54,7 @@ def test_the_diagrams_are_current_pictures() -> None:
     for source in sources:
         picture = source.with_suffix(".svg").read_text("utf-8")
         assert picture.endswith(diagrams.ending_of(source)), "run tools/generate/diagrams.py"
-    assert [page for page in DOCS.rglob("*.md") if "```mermaid" in page.read_text("utf-8")] == []
+    assert [page for page in PAGES if "```mermaid" in page.read_text("utf-8")] == []
 
 
 def lines_of_code(page: str) -> Iterator[str]:
@@ -81,7 +82,7 @@ def test_code_is_told_from_prose() -> None:
 def test_lines_of_code_fit_the_column() -> None:
     too_long = [
         f"{page.name}: {line}"
-        for page in [ROOT / "README.md", *DOCS.rglob("*.md")]
+        for page in [ROOT / "README.md", *PAGES]
         for line in lines_of_code(page.read_text("utf-8"))
         if len(line) > 88
     ]
@@ -104,17 +105,17 @@ def links_in(sources: Path) -> set[str]:
     """The pages and sections that messages, help texts and shipped files name."""
     files = (path for folder in PRODUCT for path in (sources / folder).rglob("*"))
     text = "\n".join(path.read_text("utf-8") for path in files if path.suffix in SUFFIXES)
-    return set(re.findall(r"\bdocs/([\w/-]+\.md(?:#[\w-]+)?)", text))
+    return set(re.findall(r"\b(?:docs|architecture|proto)/[\w/-]+\.md(?:#[\w-]+)?", text))
 
 
 def exists(link: str) -> bool:
     page, _, anchor = link.partition("#")
-    return (DOCS / page).exists() and (not anchor or anchor in anchors_of(DOCS / page))
+    return (ROOT / page).exists() and (not anchor or anchor in anchors_of(ROOT / page))
 
 
 def test_the_links_of_messages_lead_to_a_section() -> None:
     links = links_in(ROOT)
-    assert "operations/members.md#replace-a-node" in links
+    assert "docs/operations/members.md#replace-a-node" in links
     assert sorted(link for link in links if not exists(link)) == []
 
 
@@ -124,7 +125,10 @@ def test_the_links_of_the_previous_release_lead_to_a_section(tmp_path: Path) -> 
     links = links_in(releases.extract(releases.PREVIOUS, tmp_path, *PRODUCT))
     moved = ("automatic-joining", "create-the-cluster-automatically", "damaged-data", "placement")
     members = (DOCS / "operations/members.md").read_text("utf-8")
-    links -= {f"operations/members.md#{one}" for one in moved if f".md#{one})" in members}
+    links -= {f"docs/operations/members.md#{one}" for one in moved if f".md#{one})" in members}
+    # Only comments in the sources of 0.14.0 name these pages, and no message does.
+    links = {link.replace("docs/architecture/", "architecture/") for link in links}
+    links = {link.replace("docs/patterns/protocol.md", "proto/patterns.md") for link in links}
     assert [link for link in links if not exists(link)] == []
 
 
@@ -134,6 +138,7 @@ def test_the_links_of_the_previous_release_lead_to_a_section(tmp_path: Path) -> 
         ("coming-from.md", "scan_iter"),
         ("coming-from.md", "Deno.openKv"),
         ("namespaces.md", "*foreign"),
+        ("writing-a-client.md", "retryThrottling"),
         ("other-languages.md", "retryThrottling"),
         ("other-languages.md", "MaxReceiveMessageSize"),
         ("operations/members.md", "kvorum member set-address"),
@@ -149,4 +154,5 @@ def test_a_printed_link_leads_to_an_answer_that_has_moved(link: str, answer: str
         heading = anchor.replace("-", " ")
         [text] = re.findall(rf"(?ims)^#+ {heading}\n(.*?)(?=^#|\Z)", text)
     linked = [page.parent / path for path in re.findall(r"\]\(([\w./-]+\.md)", text)]
+    linked += [ROOT / path for path in re.findall(r"`(proto/[\w-]+\.md)`", text)]
     assert any(answer in part for part in (text, *(path.read_text("utf-8") for path in linked)))

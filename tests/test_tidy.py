@@ -1,4 +1,4 @@
-"""Checks the rules of docs/architecture/index.md in the code. test_layers.py checks the layers.
+"""Checks the rules of architecture/index.md in the code. test_layers.py checks the layers.
 
 The docstring of a test explains why its rule is useful. If code needs an exception, add it to the
 table of the test, with a reason.
@@ -253,6 +253,7 @@ def test_a_package_has_no_implementation_in_its_init_file() -> None:
 def test_generated_files_are_marked_and_have_their_own_folders() -> None:
     """Nobody should edit or review a file that a program overwrites."""
     folders = ("client", "deploy", "docs", "examples", "node", "proto", "tests", "tools")
+    folders += ("architecture",)
     files = {
         path
         for pattern in ("*", *(f"{folder}/**/*" for folder in folders))

@@ -1,4 +1,4 @@
-# For `buf generate`: see docs/writing-a-client.md.
+# For `buf generate`: see proto/writing-a-client.md.
 version: v2
 plugins:
   - local: protoc-gen-go

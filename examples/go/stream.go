@@ -11,7 +11,7 @@ import (
 	pb "example.com/shop/kvorumpb/v1"
 )
 
-// stream is a Stream of the clients for Python and Node.js. docs/patterns/protocol.md has its keys,
+// stream is a Stream of the clients for Python and Node.js. proto/patterns.md has its keys,
 // and the further steps of a reader that waits for new entries.
 type stream struct {
 	kv     pb.KVClient

@@ -44,5 +44,5 @@ Rules:
 - One event loop runs all of this code. Other threads do only work that would block the loop.
 - This file imports nothing, because `kvorum --help` imports the package.
 
-docs/architecture/index.md gives the reasons, and leads to a page about each part.
+architecture/index.md gives the reasons, and leads to a page about each part.
 """

@@ -250,7 +250,7 @@ def test_a_mistyped_secret_fails_the_upgrade_and_revokes_nothing(
 
 @pytest.mark.slow
 def test_a_generated_client_uses_the_headless_service_with_tls(plane: ControlPlane) -> None:
-    page = (ROOT / "docs/writing-a-client.md").read_text()
+    page = (ROOT / "proto/writing-a-client.md").read_text()
     config = shlex.quote(re.findall(r"^```json\n(.*?)^```", page, re.M | re.S)[0])
     client = Path(__file__).with_name("generated_client.py").read_text()
     for name in ("kvorum-peers.kvorum.svc", "kvorum-peers.kvorum.svc.cluster.local"):

@@ -12,7 +12,7 @@ from tests.support.command_line import kvorum
 
 ROOT = Path(__file__).parents[2]
 SAMPLE = ROOT / "deploy/kvorum.toml"
-PAGE = ROOT / "docs/architecture/process.md"
+PAGE = ROOT / "architecture/process.md"
 
 
 def test_the_sample_is_valid_as_it_is_and_with_all_settings_active(tmp_path: Path) -> None:

@@ -60,7 +60,7 @@ def test_a_release_sets_the_version_and_records_its_promise(
     lock = json.loads((clone / "client/typescript/package-lock.json").read_text())
     assert lock["version"] == lock["packages"][""]["version"] == NEW
     changed = git(clone, "diff", "--name-only").split()
-    assert not {"constraints.txt", "docs/architecture/storage.md"} & set(changed)
+    assert not {"constraints.txt", "architecture/storage.md"} & set(changed)
     assert git(clone, "diff", "--numstat", "client/typescript/package-lock.json")[0] == "2"
     for path in (clone / "deploy").rglob("*"):
         if path.suffix == ".yaml" or path.name == "Dockerfile":

@@ -328,7 +328,7 @@ async def test_the_examples_work_in_an_empty_project(node: SecuredNode, project:
 
 
 def test_the_vectors(example: Path) -> None:
-    command = ["node", "dist/tests/encodings.js", str(ROOT / "docs/patterns/vectors.json")]
+    command = ["node", "dist/tests/encodings.js", str(ROOT / "proto/vectors.json")]
     subprocess.run(command, cwd=example, check=True)
 
 

@@ -21,7 +21,7 @@ MAILS = "new Queue(kv, '{mails}')"
 
 async def test_the_vectors_of_jobs(example: Path, node: SecuredNode) -> None:
     async with both(example, node) as (kv, ts):
-        for vector in json.loads((ROOT / "docs/patterns/vectors.json").read_bytes())["jobs"]:
+        for vector in json.loads((ROOT / "proto/vectors.json").read_bytes())["jobs"]:
             options = "{...options, at: options.at && new Date(options.at)}"
             put = f"new Queue(kv, 'mails').put('a', {options})"
             await check_job(kv, vector, await ts(put, options=vector["options"]))

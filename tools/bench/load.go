@@ -124,7 +124,7 @@ type kvorum struct {
 	ttl time.Duration
 }
 
-// documentedChannel returns the options of docs/writing-a-client.md.
+// documentedChannel returns the options of proto/writing-a-client.md.
 func documentedChannel(configFile string) []grpc.DialOption {
 	reconnect := backoff.DefaultConfig
 	reconnect.MaxDelay = time.Second

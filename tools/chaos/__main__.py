@@ -3,7 +3,7 @@
     python -m tools.chaos --minutes 10 --nodes 9 --seed 7 --faults kill-leader,partition
 
 The exit status is 0 if all checks succeed, 1 if a check fails or if the run proves nothing, and 2
-if the command line is wrong. docs/architecture/testing.md describes the checks, and
+if the command line is wrong. architecture/testing.md describes the checks, and
 tools/README.md the faults and the report.
 """
 

@@ -1,4 +1,4 @@
-"""Draws docs/architecture/diagrams/NAME.mmd as NAME.svg. It needs npm and Chromium.
+"""Draws architecture/diagrams/NAME.mmd as NAME.svg. It needs npm and Chromium.
 
 The theme of the site would load Mermaid from the internet, so the pictures are committed instead.
 Each one ends with the checksum of its source, by which tests/test_site.py finds an outdated one.
@@ -12,7 +12,7 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-DIAGRAMS: Final = Path(__file__).resolve().parents[2] / "docs/architecture/diagrams"
+DIAGRAMS: Final = Path(__file__).resolve().parents[2] / "architecture/diagrams"
 MERMAID: Final = "mermaid@13"
 
 # An image cannot use the styles of its page, so it gets its size and a background for dark themes.

@@ -25,8 +25,12 @@ def manual_of(root: Path) -> str:
 
 
 def _pages(root: Path) -> Iterator[Path]:
-    """The pages about the architecture name modules that are not meant for programs."""
-    return (page for page in root.glob("docs/**/*.md") if page.parent.name != "architecture")
+    """The pages about the architecture name modules that are not meant for programs.
+
+    Up to 0.14.0, they were in docs/.
+    """
+    yield from (page for page in root.glob("docs/**/*.md") if page.parent.name != "architecture")
+    yield from root.glob("proto/*.md")
 
 
 def listed(root: Path) -> set[str]:

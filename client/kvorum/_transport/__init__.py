@@ -1,4 +1,4 @@
-"""Carries out the calls and watches of a store. docs/architecture/client.md explains the design.
+"""Carries out the calls and watches of a store. architecture/client.md explains the design.
 
 `KV.put` builds a `Call`, and passes it to this package. On its way to a cluster, it meets these
 files in this order:

@@ -6,7 +6,7 @@ hide them either, because the clock of the next leader may be behind, or a renew
 progress. It raises `NeedsLogTime` instead, and runs again when an entry has advanced log time.
 
 Nothing is overdue once log time has reached the time of the read. In doubt, a read waits.
-docs/architecture/read-path.md explains why this is correct.
+architecture/read-path.md explains why this is correct.
 """
 
 from bisect import bisect_left

@@ -1,4 +1,4 @@
-"""The namespaces of a cluster, and their replicas. docs/architecture/namespaces.md has the design.
+"""The namespaces of a cluster, and their replicas. architecture/namespaces.md has the design.
 
 The *namespace map* lists the namespaces and the nodes of their replicas. The protocol and the
 stored data call it `Catalogue`.

@@ -7,5 +7,5 @@
 
 Rule: no result depends on this package. It only delays a call or an entry, which then runs as it
 would without prefetching, and reads each row again. A row may therefore be left out or outdated,
-and errors are ignored. docs/architecture/prefetching.md gives the reasons.
+and errors are ignored. architecture/prefetching.md gives the reasons.
 """

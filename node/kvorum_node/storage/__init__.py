@@ -29,7 +29,7 @@ The modules, in the order to read them:
 
 Rules:
 - Stored bytes keep their meaning forever. A new format needs a new number
-  (docs/architecture/storage.md).
+  (architecture/storage.md).
 - A failed disk or damaged data raises StorageError, and the node stops. It never retries a write.
 - Only rocks/ imports RocksDB. This file imports nothing, so `memory:` works without RocksDB.
 """

@@ -73,7 +73,7 @@ def test_the_manual_shows_the_table() -> None:
     def words(cell: Flag | Action | None) -> str:
         return "any" if cell is None else re.sub(r"\|", ", ", str(cell.name).lower())
 
-    page = (ROOT / "docs/architecture/call-path.md").read_text(encoding="utf-8")
+    page = (ROOT / "architecture/call-path.md").read_text(encoding="utf-8")
     rows = page.partition("| event | route | state | action |")[2].partition("\n\n")[0]
     shown = [[cell.strip() for cell in row.split("|")[1:5]] for row in rows.splitlines()[2:]]
 

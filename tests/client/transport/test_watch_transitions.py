@@ -44,5 +44,5 @@ def test_a_watch_asks_for_progress_whenever_it_becomes_live_and_only_while_it_is
 
 
 def test_the_manual_names_each_state() -> None:
-    page = (ROOT / "docs/architecture/watches.md").read_text(encoding="utf-8")
+    page = (ROOT / "architecture/watches.md").read_text(encoding="utf-8")
     assert all(f"| `{state.name}` |" in page for state in State)

@@ -31,7 +31,7 @@ from tests.support.sources import ROOT
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(300)]
 
-PAGE = (ROOT / "docs/writing-a-client.md").read_text()
+PAGE = (ROOT / "proto/writing-a-client.md").read_text()
 BLOCKS = dict(re.findall(r"^```(\w+)\n(.*?)^```", PAGE, re.M | re.S))
 NUMBERS = {name: int(number) for name, number in re.findall(r'"(grpc\.\S+)": ([\d_]+)', PAGE)}
 OPTIONS = [("grpc.service_config", BLOCKS["json"]), ("grpc.enable_http_proxy", 0), *NUMBERS.items()]

@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(900)]
 
 ROOT = Path(__file__).parents[3]
 README = (ROOT / "examples/go/README.md").read_text()
-PAGE = "docs/writing-a-client.md"
+PAGE = "proto/writing-a-client.md"
 
 
 def prepare(directory: Path, readme: str) -> str:

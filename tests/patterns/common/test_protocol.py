@@ -1,4 +1,4 @@
-"""Checks the patterns against docs/patterns/protocol.md, and against its test vectors.
+"""Checks the patterns against proto/patterns.md, and against its test vectors.
 
 Programs in other languages rely on both, so a vector must never change.
 """
@@ -40,8 +40,8 @@ from tests.support.node.served import config_at, serving
 from tests.support.sources import ROOT
 from tools.support.wire_client import WireClient
 
-PAGE = (ROOT / "docs/patterns/protocol.md").read_text("utf-8")
-VECTORS = json.loads((ROOT / "docs/patterns/vectors.json").read_bytes())
+PAGE = (ROOT / "proto/patterns.md").read_text("utf-8")
+VECTORS = json.loads((ROOT / "proto/vectors.json").read_bytes())
 
 
 def block_below(heading: str) -> str:

@@ -1,4 +1,4 @@
-"""Checks transactions and partitions against the test vectors of docs/patterns/protocol.md."""
+"""Checks transactions and partitions against the test vectors of proto/patterns.md."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Compares a stored job with one of the test vectors in docs/patterns/vectors.json."""
+"""Compares a stored job with one of the test vectors in proto/vectors.json."""
 
 import json
 import re

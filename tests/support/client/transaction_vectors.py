@@ -9,7 +9,7 @@ from kvorum import KV
 from kvorumpb.v1.kv_pb2 import Call, Reply
 from tests.support.sources import ROOT
 
-VECTORS = json.loads((ROOT / "docs/patterns/vectors.json").read_bytes())
+VECTORS = json.loads((ROOT / "proto/vectors.json").read_bytes())
 TRANSACTIONS = VECTORS["transactions"]
 
 

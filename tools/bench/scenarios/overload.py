@@ -4,7 +4,7 @@ Each kind of client gets three new nodes with a small CPU limit. This needs root
 
     asyncio    stores of kvorum.open
     blocking   stores of kvorum.open_sync, which a pool of threads shares
-    grpc       generated Go clients with the channel of docs/writing-a-client.md; needs --go
+    grpc       generated Go clients with the channel of proto/writing-a-client.md; needs --go
     etcd       etcd's Go client; needs --go and --etcd
 
 A call puts 256 bytes to a random key, in kvorum with a TTL. The capacity is the rate of 256

@@ -5,7 +5,7 @@ A node uses them to join a cluster and to verify its members.
 
 Rule: a change is only sent again if the answer says that it was not applied.
 
-A store has its own search for the leader. docs/architecture/client.md gives the reasons.
+A store has its own search for the leader. architecture/client.md gives the reasons.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""The metadata of an entry, and the tags in it. docs/patterns/protocol.md has its JSON.
+"""The metadata of an entry, and the tags in it. proto/patterns.md has its JSON.
 
 Metadata that is too large for a record, or names tags in another place, is *appended* to the value.
 The metadata of the record then has only its size.

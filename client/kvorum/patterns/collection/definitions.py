@@ -1,4 +1,4 @@
-"""The definition of an index, and its stored form (docs/patterns/protocol.md)."""
+"""The definition of an index, and its stored form (proto/patterns.md)."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

@@ -1,6 +1,6 @@
 """How a program computes the entries of a record in one index.
 
-docs/architecture/catalog.md has the rules. Each program applies the types of the catalog. Only the
+architecture/catalog.md has the rules. Each program applies the types of the catalog. Only the
 `type` of an `Index` refuses the text or the integers of a model.
 """
 

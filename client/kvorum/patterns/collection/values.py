@@ -2,7 +2,7 @@
 
 `convert` reduces a value of a declared type to text, an integer or a time. `encode` leaves text
 unchanged, so that operators can read it. Everything else becomes NUL and `keys.ordered`.
-Other languages must get the same results (docs/patterns/protocol.md).
+Other languages must get the same results (proto/patterns.md).
 """
 
 import re

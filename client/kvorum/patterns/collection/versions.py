@@ -1,4 +1,4 @@
-"""One version of the catalog of a collection, and its stored form (docs/patterns/protocol.md)."""
+"""One version of the catalog of a collection, and its stored form (proto/patterns.md)."""
 
 from dataclasses import dataclass, field, replace
 from functools import cached_property

@@ -1,4 +1,4 @@
-// Finds the partition of a request, by the rules of docs/patterns/protocol.md. This module is pure.
+// Finds the partition of a request, by the rules of proto/patterns.md. This module is pure.
 //
 // The result is undefined unless all keys certainly are in one partition. A node then decides.
 import { createHash } from "node:crypto";

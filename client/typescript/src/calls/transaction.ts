@@ -1,4 +1,4 @@
-// `kv.transaction()`: read, compute and write without locks. docs/patterns/protocol.md has the rules.
+// `kv.transaction()`: read, compute and write without locks. proto/patterns.md has the rules.
 //
 // All reads of an attempt see the revision of the first one, at one time. The commit has a check for
 // each key and range that was read. If one does not hold, the body runs again.

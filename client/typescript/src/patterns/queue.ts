@@ -1,5 +1,5 @@
 // Adds jobs to the queues whose workers run in Python, and cancels them.
-// docs/patterns/protocol.md has the keys.
+// proto/patterns.md has the keys.
 import { randomBytes } from "node:crypto";
 import { CALL, type CallOptions, checkText, integer } from "../base/arguments.js";
 import { nonNegative, type OptionsOf, options, required, type Rest } from "../base/arguments.js";

@@ -1,4 +1,4 @@
-// The metadata of a cache entry, and the tags in it. docs/patterns/protocol.md explains its fields.
+// The metadata of a cache entry, and the tags in it. proto/patterns.md explains its fields.
 import { below, fromJson, toJson } from "../../base/encoding.js";
 import type { Record as StoredRecord } from "../../generated/kvorumpb/v1/command.js";
 import type { Encoded } from "./values.js";

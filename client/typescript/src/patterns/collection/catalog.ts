@@ -1,5 +1,5 @@
 // The catalog of a collection, which says what index entries every writer has to give a record.
-// docs/patterns/protocol.md has its format and its rules.
+// proto/patterns.md has its format and its rules.
 import { isDeepStrictEqual } from "node:util";
 import type { Kvorum } from "../../calls/client.js";
 import type { Store } from "../../calls/store.js";

@@ -1,5 +1,5 @@
 // Streams: entries in one order, which any process can append, read and follow.
-// docs/patterns/protocol.md has the keys and the steps.
+// proto/patterns.md has the keys and the steps.
 import {
   boolean,
   CALL,

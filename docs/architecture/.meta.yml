@@ -1,3 +1,0 @@
-# The architecture is for contributors, so the search of the manual leaves it out.
-search:
-  exclude: true
