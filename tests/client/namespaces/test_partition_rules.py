@@ -16,7 +16,7 @@ from kvorum._base.protocol.partitions import key_of_range, key_of_rate_limit
 from kvorumpb.v1.command_pb2 import KeyRange, Record
 from kvorumpb.v1.kv_pb2 import ListRequest, ListResponse
 
-PAGE = Path(__file__).parents[3] / "docs/reference/partitions.md"
+PAGE = Path(__file__).parents[3] / "proto/patterns.md"
 
 
 def test_the_hash_never_changes() -> None:
