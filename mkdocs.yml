@@ -142,8 +142,12 @@ nav:
           - reference/keys.md
           - reference/errors.md
           - reference/limits.md
-          - reference/integrations.md
+      - Integrations:
+          - reference/django.md
           - reference/channels.md
+          - reference/fastapi.md
+          - reference/flask.md
+          - reference/integrations.md
       - Node.js API: reference/node-js.md
       - Other languages:
           - writing-a-client.md
