@@ -190,5 +190,5 @@ lock:
 	rm -rf .venv-lock
 
 clean:  ## Remove environments and caches
-	rm -rf .venv .venv-* .reports .site .site-changelog.md dist .mypy_cache .ruff_cache .pytest_cache .coverage*
+	rm -rf .venv .venv-* .reports .site .site-*.md dist .mypy_cache .ruff_cache .pytest_cache .coverage*
 	find client node proto tests tools examples -name __pycache__ -prune -exec rm -rf {} +

@@ -22,7 +22,7 @@ markdown_extensions:
   - admonition
   - md_in_html
   - pymdownx.quotes: {callouts: true}  # "> [!WARNING]" is a box, here and on GitHub
-  - pymdownx.snippets  # the changelog, which tools/generate/manual.py prepares
+  - pymdownx.snippets  # the changelog and the chart's README, which tools/generate/manual.py prepares
   - toc: {permalink: true}
   - pymdownx.highlight
   - pymdownx.superfences
@@ -134,6 +134,7 @@ nav:
       - Commands and nodes:
           - reference/cli.md
           - reference/settings.md
+          - Helm chart: reference/chart.md
           - reference/metrics.md
           - reference/security.md
       - Python API:

@@ -45,7 +45,13 @@ def test_a_broken_procedure_is_found(old: str, new: str, fault: str | None) -> N
 def test_the_links_of_the_changelog_stay_within_the_site() -> None:
     text = "[a](docs/keys.md#b), [c](examples/go), [d](https://example.org), [e](#f)"
     expected = "[a](keys.md#b), c, [d](https://example.org), [e](#f)"
-    assert manual.changelog_for_the_site(text) == expected
+    assert manual.for_the_site(text, ROOT / "CHANGELOG.md", DOCS / "changelog.md") == expected
+
+
+def test_the_links_of_the_chart_stay_within_the_site() -> None:
+    page = DOCS / "reference/chart.md"
+    text = "[a](../../../docs/limits.md#b), [c](../../kubernetes/README.md#d)"
+    assert manual.for_the_site(text, manual.INCLUDED[page], page) == "[a](../limits.md#b), c"
 
 
 def test_the_diagrams_are_current_pictures() -> None:

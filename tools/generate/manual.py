@@ -15,12 +15,26 @@ from typing import Final
 ROOT: Final = Path(__file__).resolve().parents[2]
 DOCS: Final = ROOT / "docs"
 SITE: Final = ROOT / ".site"
+INCLUDED: Final = {
+    DOCS / "changelog.md": ROOT / "CHANGELOG.md",
+    DOCS / "reference/chart.md": ROOT / "deploy/helm/kvorum/README.md",
+}
+"""The pages that show a file from outside docs/, each through a copy named .site-PAGE.md."""
 
 
-def changelog_for_the_site(changelog: str) -> str:
-    """Make the links relative to docs/. A link to another file of the repository becomes text."""
-    changelog = re.sub(r"\[([^\]]*)\]\((?!docs/|#|\w+://)[^)]*\)", r"\1", changelog)
-    return changelog.replace("](docs/", "](")
+def for_the_site(text: str, source: Path, page: Path) -> str:
+    """Make the links of `source` relative to `page`. A link that leaves docs/ becomes text."""
+
+    def link(match: re.Match[str]) -> str:
+        target = (source.parent / match["path"]).resolve()
+        if not target.is_relative_to(DOCS):
+            return match["text"]
+        path = target.relative_to(page.parent, walk_up=True).as_posix()
+        return f"[{match['text']}]({path}{match['anchor']})"
+
+    return re.sub(
+        r"\[(?P<text>[^\]]*)\]\((?!\w+://)(?P<path>[^)#]+)(?P<anchor>[^)]*)\)", link, text
+    )
 
 
 def broken_procedures(source: str, html: str) -> Iterator[str]:
@@ -38,16 +52,20 @@ def broken_procedures(source: str, html: str) -> Iterator[str]:
 
 
 def main() -> int:
-    changelog = changelog_for_the_site((ROOT / "CHANGELOG.md").read_text("utf-8"))
-    (ROOT / ".site-changelog.md").write_text(changelog, "utf-8")
-    # The cache of Zensical would not notice that the included changelog has changed.
+    included = {
+        page: for_the_site(source.read_text("utf-8"), source, page)
+        for page, source in INCLUDED.items()
+    }
+    for page, text in included.items():
+        (ROOT / f".site-{page.name}").write_text(text, "utf-8")
+    # The cache of Zensical would not notice that an included file has changed.
     command = [sys.executable, "-m", "zensical", "build", "--strict", "--clean"]
     if status := subprocess.call(command, cwd=ROOT):
         return status
     faults = []
     for page in sorted(DOCS.rglob("*.md")):
         name = page.relative_to(DOCS)
-        source = changelog if name == Path("changelog.md") else page.read_text("utf-8")
+        source = included.get(page) or page.read_text("utf-8")
         html = (SITE / name.with_suffix(".html")).read_text("utf-8")
         article = html[html.index("<article") : html.index("</article>")]
         faults += [f"docs/{name}: {fault}\n" for fault in broken_procedures(source, article)]
