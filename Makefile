@@ -102,7 +102,8 @@ test: $(call with,test)  ## Run the tests that are not marked as slow, with WORK
 	$(BIN)/python -m pytest $(PYTEST_OPTIONS) --durations=10 --durations-min=2 -m 'not slow'
 
 # These tests take long, and check parts that few changes affect.
-RELEASE_TESTS := tests/integrations/test_celery_faults.py \
+RELEASE_TESTS := tests/_programs/console/test_drafts_in_firefox.py \
+	tests/integrations/test_celery_faults.py \
 	tests/e2e/failures/test_history_gives_way.py \
 	tests/libraries/large tests/sim/test_mutants.py tests/bench/test_benchmarks.py \
 	tests/kubernetes/test_operations.py tests/e2e/local/test_install.py \

@@ -2,6 +2,7 @@
 
 import html
 import re
+from dataclasses import dataclass
 from typing import Any
 
 import httpx
@@ -91,6 +92,27 @@ async def test_values_and_errors_have_the_types_of_the_catalog(
         assert (page.status_code, "age must be an integer" in page.text) == (400, True)
         assert "drop_index" not in page.text
     assert (await find(web, "other", "1")).status_code == 404
+
+
+async def test_a_field_that_a_model_has_stored_with_another_type_prevents_no_edit(
+    web: httpx.AsyncClient, memory: KV
+) -> None:
+    @dataclass
+    class Order:
+        number: int
+        count: int
+
+    indexes = {"number": Index("number"), "count": Index("count")}
+    await Collection(memory, "order", type=Order, indexes=indexes).put(1, Order(7, 1))
+    old = await memory.get("order:1")
+    revision = await memory.put(
+        "order:1", {"number": "7", "count": 1}, index_entries=old.index_entries
+    )
+    form = {"key": "order:1", "revision": revision, "format": "JSON"}
+    page = await web.post("/record/edit", data=form | {"value": '{"number": "7", "count": "1"}'})
+    assert "count must be an integer" in page.text
+    page = await web.post("/record/edit", data=form | {"value": '{"number": "7", "count": 2}'})
+    assert "The value was saved" in page.text
 
 
 async def test_null_in_a_later_field_is_found_as_it_is_shown(

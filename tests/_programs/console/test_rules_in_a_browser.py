@@ -8,6 +8,7 @@ from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 import msgpack
 import pytest
@@ -222,6 +223,20 @@ async def test_the_namespace_of_the_menu_is_used(visit: Visit, local: KV) -> Non
 
 
 # The console breaks no guarantee of a pattern.
+
+
+@pytest.mark.parametrize("id", [1, "eu:1"])
+async def test_an_edit_keeps_the_types_of_the_indexes(visit: Visit, local: KV, id: Any) -> None:
+    orders = Collection(local, "order", indexes={"number": Index("number", type=int)})
+    await orders.put(id, {"number": 10007})
+    [stored] = await local.list("order:")
+    page = (await visit(f"/record/edit?key={quote(stored.key)}", kv=local)).page
+    for number in ('"10007"', "10007.0"):
+        await page.get_by_label("Value").fill(f'{{"number": {number}}}')
+        async with page.expect_event("load"):
+            await button(page, "Save").click()
+        await expect(page.locator(".notice.bad")).to_contain_text("number must be an integer")
+    await orders.update(id, {"paid": True})
 
 
 async def test_an_ended_session_cannot_be_restored(visit: Visit, local: KV) -> None:
@@ -441,6 +456,7 @@ async def test_a_merged_value_survives_a_reload(visit: Visit, local: KV) -> None
     await page.reload()
     await expect(page.get_by_label("Value")).to_have_value("225")
     await button(page, "Save").click()
+    await button(page, "Overwrite").click()
     await expect(page.get_by_text("The value was saved")).to_be_visible()
     assert (await local.get("a")).value == 225
 

@@ -11,7 +11,7 @@ from kvorum._programs.console.records import indexes
 from kvorum._programs.console.records.differences import Differences, compare
 from kvorum.codecs import Key, encode_key
 from kvorum.errors import IndexRequired, InvalidArgument
-from kvorum.patterns.collection import Catalogs
+from kvorum.patterns.collection import Catalogs, StoredIndex
 
 PAGE_VERSIONS: Final = 10
 _PAGE_BYTES: Final = 16 * limits.MIB
@@ -126,9 +126,38 @@ async def put(kv: KV, key: Key, value: bytes, **options: Any) -> None:
         index = (await indexes.indexes_of(kv, encode_key(key))).get(name)
         if index is None or not index.reads_json:
             raise
-        raise InvalidArgument(
-            f"{indexes.expectation(index)}. The index {name} reads this from the JSON of the value"
-        ) from None
+        raise _wrong_type(index) from None
+
+
+def _wrong_type(index: StoredIndex) -> InvalidArgument:
+    expected = indexes.expectation(index)
+    return InvalidArgument(
+        f"{expected}. The index {index.name} reads this from the JSON of the value"
+    )
+
+
+async def _require_types(kv: KV, like: Entry[bytes], value: bytes) -> None:
+    """Raise `InvalidArgument` if the old value has the types of an index, and the new one does not.
+
+    `Catalogs.put` accepts "7" for an integer if the record has the entry for 7, because a model may
+    have stored it so. It cannot tell that an edit has changed the type.
+    """
+    catalogs = Catalogs(kv, may_write=False)
+    known = await catalogs.indexes(like.key)
+    # Without its entries, a key with a further colon would not count as a record.
+    key = f"{like.key.partition(':')[0]}:id"
+
+    async def fits(index: StoredIndex, data: bytes) -> bool:
+        try:
+            await catalogs.demand(key, data, trusted={one.name for one in known} - {index.name})
+        except IndexRequired:
+            return False
+        return True
+
+    for index in known:
+        has_entry = any(entry.index == index.name for entry in like.index_entries)
+        if has_entry and not await fits(index, value) and await fits(index, like.value):
+            raise _wrong_type(index)
 
 
 async def _put_like(kv: KV, like: Entry[bytes], value: bytes, **options: Any) -> None:
@@ -138,6 +167,8 @@ async def _put_like(kv: KV, like: Entry[bytes], value: bytes, **options: Any) ->
     not possible, unless `like` has them for the same value. Raises `Conflict` if the key has
     another revision.
     """
+    if like.index_entries:
+        await _require_types(kv, like, value)
     await put(
         kv,
         like.key,

@@ -181,9 +181,14 @@ function sendOnce(event) {
   if (sending.has(form)) return event.preventDefault();
   sending.add(form);
   setTimeout(() => sending.delete(form), TIMEOUT_MS);
-  const sent = { draft: draftName(form), address: location.href, scrollY };
+  const hidden = [...form.querySelectorAll("[type=hidden]")].map((one) => [one.name, one.value]);
+  const sent = { draft: draftName(form), address: location.href, scrollY, hidden };
   sessionStorage.setItem("sent", JSON.stringify(sent));
 }
+
+// For a form that the server has refused: the hidden fields with which it was sent. The answer can
+// have a newer revision, which is valid only on the page that shows the conflict.
+const refusedFields = new WeakMap();
 
 /** Only a form that was carried out leads to a page with a message. */
 function finishSending({ persisted }) {
@@ -193,10 +198,12 @@ function finishSending({ persisted }) {
   if (!sent || persisted) return;
   if (document.body.dataset.method === "POST") {
     // A browser cannot load the answer to a form again. Back and a reload now lead to the page of
-    // the form, and its draft has the fields of this answer.
+    // the form, and its draft has the typed text of this answer.
     history.replaceState(null, "", sent.address);
     for (const form of draftForms()) {
-      if (draftName(form) === sent.draft) form.setAttribute("data-edited", "");
+      if (draftName(form) !== sent.draft) continue;
+      form.setAttribute("data-edited", "");
+      refusedFields.set(form, sent.hidden);
     }
   } else if (document.getElementById("messages")) {
     sessionStorage.removeItem(sent.draft);
@@ -225,8 +232,9 @@ function keepDrafts() {
     const typed = [...form.querySelectorAll("textarea, input:not([type])")]
       .filter((field) => field.value)
       .map((field) => [field.ariaLabel ?? field.labels[0].firstChild.data.trim(), field.value]);
-    const fields = [...new FormData(form)];
-    sessionStorage.setItem(draftName(form), JSON.stringify({ fields, typed }));
+    const fields = new FormData(form);
+    for (const [name, value] of refusedFields.get(form) ?? []) fields.set(name, value);
+    sessionStorage.setItem(draftName(form), JSON.stringify({ fields: [...fields], typed }));
   }
 }
 
