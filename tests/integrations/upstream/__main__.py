@@ -83,6 +83,9 @@ SUITES = {
             f"t/integration/test_{name}": reason
             for name, reason in {
                 "canvas.py::test_chord::test_chord_on_error": READS_REDIS,
+                "canvas.py::test_chain::test_chord_header_id_duplicated": (
+                    "sends a property that is no JSON, and so fails with Redis too"
+                ),
                 f"{OF_REDIS_BACKEND}forget_cancels_subscription": READS_REDIS,
                 f"{OF_REDIS_BACKEND}get_cancels_subscription": READS_REDIS,
                 "tasks.py::test_tasks::test_revoked_by_headers_complex_canvas": ALSO_WITH_REDIS,
