@@ -1,13 +1,14 @@
 """`event_response`: sends a stream as server-sent events, under WSGI and under ASGI."""
 
-from typing import Any
-
-from django.http import HttpRequest, StreamingHttpResponse
+from typing import TYPE_CHECKING, Any
 
 from kvorum.durations import Duration
 from kvorum.errors import InvalidArgument
 from kvorum.integrations.sse import server_sent_events
 from kvorum.patterns import Stream, sync
+
+if TYPE_CHECKING:
+    from django.http import HttpRequest, StreamingHttpResponse
 
 
 def event_response(
@@ -22,6 +23,8 @@ def event_response(
     Django sends nothing before the end of a body that does not match its server: WSGI needs a
     blocking iterator, and ASGI an asynchronous one. This function chooses the right one.
     """
+    from django.http import StreamingHttpResponse  # noqa: PLC0415 - it imports Django's models
+
     # A request of Django REST framework wraps that of Django, and passes on its attributes.
     is_asgi = hasattr(request, "scope")
     if isinstance(stream, Stream) and not is_asgi:
