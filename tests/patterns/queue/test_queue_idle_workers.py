@@ -114,3 +114,35 @@ async def test_a_worker_that_is_busy_with_another_queue_leaves_the_job_to_others
             await settled(memory, 2)
             await queue.put(1)
             await eventually(done.qsize)
+
+
+@pytest.mark.usefixtures("patient")
+async def test_jobs_that_reach_several_queues_at_once_begin_at_once(memory: KV) -> None:
+    queue, other = Queue(memory, "q"), Queue(memory, "other")
+    async with (
+        asyncio.timeout(DEADLINE_SECONDS),
+        other.consumer(also=[queue], lease=3000) as first,
+        other.consumer(also=[queue], lease=3000) as second,
+    ):
+        takings = []
+        for consumer in (first, second):
+            takings.append(asyncio.create_task(consumer.take()))
+            await settled(memory, len(takings))
+        other.put_to(putting := memory.atomic(), 1)
+        queue.put_to(putting, 2)
+        await putting.commit()
+        assert [job and job.value for job in await asyncio.gather(*takings)] == [1, 2]
+
+
+async def test_the_urgent_job_comes_first_although_the_first_worker_was_killed(memory: KV) -> None:
+    queue = Queue(memory, "q")
+    await memory.put("queue:q:idle:killed", None)
+    async with queue.consumer() as consumer:
+        taking = asyncio.create_task(consumer.take())
+        await settled(memory, 2)
+        queue.put_to(putting := memory.atomic(), "urgent", priority=1)
+        queue.put_to(putting, "bulk")
+        await putting.commit()
+        job = await taking
+        assert job is not None
+        assert job.value == "urgent"

@@ -171,6 +171,9 @@ class Intake:
             if found is None:
                 return None
             lane, choice = found
+            for other in self._lanes:
+                if other is not lane:
+                    other.search.give_way()
             attempt = None
             try:
                 if taken := await lane.search.take(choice, terms.lease_seconds):

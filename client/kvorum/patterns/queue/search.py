@@ -106,6 +106,7 @@ class Search:
         self._read_at = -math.inf
         self._reading = asyncio.Lock()
         self._watching: asyncio.Task[None] | None = None
+        self._leaving: asyncio.Task[None] | None = None
         self._heard: list[Changes[None]] | None = None
         """During a read: what the watch has reported since the read began."""
         self._error: KvorumError | None = None
@@ -180,10 +181,14 @@ class Search:
         return (place for text, place in self._free.items() if text not in self._tried)
 
     def _turns(self) -> Iterator[tuple[float, int, JobPlace]]:
-        """For each untried place: when it is the turn of this worker, and its position."""
+        """For each untried place: when it is the turn of this worker, and its position.
+
+        Jobs with a lower priority are left out, because the worker of an urgent job may be gone.
+        """
+        urgency = min((place.urgency for place in self._untried()), default=None)
         order = sorted(self._free.items(), key=lambda item: (item[1].turn, item[0]))
         for position, (text, place) in enumerate(order):
-            if text not in self._tried:
+            if text not in self._tried and place.urgency == urgency:
                 since = self._free_since.setdefault(text, _now())
                 yield since + self._idle.patience(position), position, place
 
@@ -259,6 +264,12 @@ class Search:
         self._stop_watching()
         self._free.clear()
 
+    def give_way(self) -> None:
+        """Leave the idle workers if there is work, but this worker is busy with another queue."""
+        is_leaving = self._leaving is not None and not self._leaving.done()
+        if self._idle.has_record and self._has_work() and not (is_leaving or self._is_available()):
+            self._leaving = asyncio.create_task(self._idle.leave())
+
     def become_idle_in(self, atomic: Atomic | SyncAtomic) -> None:
         """Join the idle workers in the transaction that ends a job, unless more jobs are free."""
         if self._watching is None or self._idle.has_record or not self._idle.needs_record:
@@ -281,16 +292,16 @@ class Search:
 
     async def close(self) -> None:
         """End the watch, and leave the idle workers. The search can be used again."""
-        watching = self._watching
+        tasks = [task for task in (self._watching, self._leaving) if task and not task.done()]
         self._stop_watching()
         self.successors.forget()
-        if watching is not None or self._idle.has_record:
-            await clean_up(self._kv, self._leave(watching))
+        if tasks or self._idle.has_record:
+            await clean_up(self._kv, self._leave(tasks))
 
-    async def _leave(self, watching: asyncio.Task[None] | None) -> None:
+    async def _leave(self, tasks: Sequence[asyncio.Task[None]]) -> None:
         await self._idle.leave()
-        if watching is not None:
-            await asyncio.wait([watching])
+        if tasks:
+            await asyncio.wait(tasks)
 
     # Reading
 
@@ -385,8 +396,7 @@ class Search:
             async with self._kv.watch(self._keys.prefix, since=since, keys_only=True) as watch:
                 async for changes in watch.revisions():
                     self._hear(changes)
-                    if self._idle.has_record and self._has_work() and not self._is_available():
-                        await self._idle.leave()  # It is busy with the jobs of another queue.
+                    self.give_way()
                     if self._is_watch_useless():
                         return
         except Compacted, DecodeError:  # The worker was slow, or has to bury a place.
