@@ -138,6 +138,28 @@ async def test_a_burst_of_both_languages_leaves_one_job(example: Path, node: Sec
         assert 0 < theirs + round_trips.count <= 30
 
 
+async def test_a_call_does_not_lose_against_one_that_has_returned_before_it(
+    example: Path, node: SecuredNode
+) -> None:
+    begin = f"""new Promise((hasRead) => {{
+        const list = kv.list;
+        kv.list = async function (...given) {{
+            kv.list = list;
+            const page = await list.apply(this, given);
+            await new Promise((resolve) => ((globalThis.resume = resolve), hasRead(0)));
+            return page;
+        }};
+        globalThis.call = (value) => {MAILS}.debounce(value, {{key: 'k', delayMs: 9e6}});
+        call('oldest');
+    }})"""
+    async with both(example, node) as (kv, ts):
+        queue = Queue(kv, "{mails}")
+        await ts(begin)
+        await queue.debounce("rival", key="k", delay=9000)
+        await ts("[call('newest'), resume()][0]")
+        assert [job.value for job in (await queue.jobs("delayed")).jobs] == ["newest"]
+
+
 @pytest.mark.parametrize("group", [None, "chat:7%"])
 async def test_debounce_keeps_the_group_and_the_maximum(
     example: Path, node: SecuredNode, group: str | None

@@ -1,6 +1,7 @@
 """A job begins after the last call of `debounce`, and never beside the previous one."""
 
 import asyncio
+from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -11,7 +12,7 @@ from kvorum.patterns.queue import debouncing
 from kvorum.testing import advance
 from tests.support.client.jobs import fail, finish, take, worker
 from tests.support.client.round_trips import counting
-from tests.support.eventually import DEADLINE_SECONDS
+from tests.support.eventually import DEADLINE_SECONDS, eventually
 
 
 async def test_the_waiting_job_is_replaced_and_its_delay_begins_again(memory: KV) -> None:
@@ -106,6 +107,27 @@ async def test_a_call_that_loses_against_another_debounce_is_complete(
     monkeypatch.setattr(debouncing._Writer, "_plan", lose)
     result = await queue.debounce("own", key="k", delay=600)
     assert [(job.id, job.value) for job in (await queue.jobs("delayed")).jobs] == [(result, value)]
+
+
+async def test_a_call_does_not_lose_against_one_that_has_returned_before_it(
+    memory: KV, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    queue, find, later = Queue(memory, "q"), debouncing._Writer._find, []
+
+    async def answer_late(writer: Any) -> Any:
+        monkeypatch.setattr(debouncing._Writer, "_find", find)
+        entry = await find(writer)
+        call = debouncing.Call(b'"rival"', timedelta(seconds=600), None, "a0", "")
+        burst = debouncing._Burst(calls=[call])  # as in another process
+        await debouncing._Writer(memory, queue._keys, "k", burst, writer.deadline).complete(call)
+        later.append(asyncio.create_task(queue.debounce("newest", key="k", delay=600)))
+        await eventually(lambda: len(writer.burst.calls) == 2)
+        return entry
+
+    monkeypatch.setattr(debouncing._Writer, "_find", answer_late)
+    await queue.debounce("oldest", key="k", delay=600)
+    await later[0]
+    assert [job.value for job in (await queue.jobs("delayed")).jobs] == ["newest"]
 
 
 @pytest.mark.parametrize("group", [None, "g"])

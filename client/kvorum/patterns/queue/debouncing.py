@@ -13,6 +13,7 @@ Further rules of this file:
 - The calls of one store take turns. A call writes the newest value of all that wait, and so
   completes them too.
 - A call that loses against that of another process counts as the earlier one, and is complete.
+  This holds only if it began before the read. Otherwise, the winner may have returned before it.
 """
 
 from collections.abc import Hashable
@@ -93,21 +94,21 @@ class _Writer:
     deadline: Deadline
 
     async def complete(self, own: Call) -> str:
-        entry = None if own.job else await self._find()
-        while True:
+        while own.job is None:
+            earlier = self.burst.calls.copy()
+            entry = await self._find()
             calls = [call for call in self.burst.calls.copy() if call.job is None]
-            if own.job is not None:  # This call or another one has written the job.
-                return own.job
+            if own.job is not None:  # Another call has written the job.
+                break
             group = next((call.group for call in reversed(calls) if call.group), "")
             job = await self._write(replace(calls[-1], group=group), entry)
             if job is None:
-                seen, entry = entry, await self._find()
-                job = self._winner(seen, entry, group)
+                job, calls = self._winner(entry, await self._find(), group), earlier
             for call in calls:
                 call.job = call.job or job
             if job is None:
                 await self.deadline.back_off()
-                entry = await self._find()
+        return own.job
 
     async def _find(self) -> Entry[bytes] | None:
         return (await ScheduledJobs(self.kv, self.queue_keys, self.deadline).with_key(self.key))[0]

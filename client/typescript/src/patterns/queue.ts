@@ -131,13 +131,14 @@ export class Queue<T = unknown> {
   private async complete(kv: Kvorum, burst: Burst, own: Call): Promise<string> {
     for (let attempt = 0; !own.id; attempt++) {
       if (attempt) await kv.pause(Math.random() * Math.min(MAX_PAUSE_MS, 2 * 2 ** attempt));
+      const earlier = [...burst.calls];
       const record = await this.find(kv, { key: own.key });
       const calls = [...burst.calls].filter((call) => !call.id);
       const newest = { ...calls.at(-1)!, group: calls.findLast((call) => call.group)?.group };
-      const id =
-        (await this.replace(kv, newest, burst.name + newId(), record)) ??
-        winner(burst, newest, record, await this.find(kv, { key: own.key }));
-      for (const call of calls) call.id = id;
+      const written = await this.replace(kv, newest, burst.name + newId(), record);
+      const id = written ?? winner(burst, newest, record, await this.find(kv, { key: own.key }));
+      // The winner may have returned before the calls that began during the read.
+      for (const call of written ? calls : earlier) call.id ??= id;
     }
     return own.id;
   }
@@ -169,7 +170,7 @@ export class Queue<T = unknown> {
     ) => {
       const waitMs = Math.max(Math.min(delayMs, firstMs + maxDelayMs - now), 0);
       const notes = { follows, first_call: timeOf(firstMs * 1000), last_call };
-      const added = this.adding(value, { key, delayMs: waitMs, priority, group }, notes);
+      const added = this.adding(value, { key, delayMs: waitMs, priority, group }, notes, now);
       return { id: added.id, checks, operations: [...operations, ...added.operations] };
     };
     if (!record) return yield adding({}, now);
@@ -293,9 +294,10 @@ export class Queue<T = unknown> {
     value: Buffer,
     { delayMs, at, priority = 0, key, group }: JobOptions,
     debounced?: Debounced,
+    now = Date.now(),
   ) {
     if (at && delayMs !== undefined) throw new TypeError("give either delayMs or at");
-    const [id, now] = [newId(), Date.now()];
+    const id = newId();
     const waitMs = at ? Math.max(+at - now, 0) : (delayMs ?? 0);
     const [time, urgency] = [
       timeOf(at && waitMs ? +at * 1000 : distinct(now) + waitMs * 1000),
