@@ -98,8 +98,8 @@ class _Writer:
             earlier = self.burst.calls.copy()
             entry = await self._find()
             calls = [call for call in self.burst.calls.copy() if call.job is None]
-            if own.job is not None:  # Another call has written the job.
-                break
+            if own not in calls:  # Another call has written the job.
+                continue
             group = next((call.group for call in reversed(calls) if call.group), "")
             job = await self._write(replace(calls[-1], group=group), entry)
             if job is None:
