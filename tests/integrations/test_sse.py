@@ -162,6 +162,8 @@ async def test_django_gets_the_kind_of_body_that_its_server_can_stream(kv: KV) -
     with await asyncio.to_thread(kvorum.open_sync, "memory:") as blocking:
         assert not event_response(wsgi, sync.Stream(blocking, "s")).is_async
         assert event_response(asgi, sync.Stream(blocking, "s")).is_async
+        head = event_response(RequestFactory().head("/"), sync.Stream(blocking, "s"))
+        assert await asyncio.to_thread(next, iter(head), None) is None
     assert event_response(asgi, Stream(kv, "s")).is_async
     with pytest.raises(InvalidArgument, match="blocking Stream"):
         event_response(wsgi, Stream(kv, "s"))

@@ -36,4 +36,8 @@ def event_response(
     body, headers = server_sent_events(
         stream, last_event_id, must_exist=must_exist, heartbeat=heartbeat
     )
-    return StreamingHttpResponse(aiter(body) if is_asgi else body, headers=headers)
+    if is_asgi:
+        body = aiter(body)
+    elif request.method == "HEAD":  # The server sends no heartbeats, so its thread would never end.
+        body = ()
+    return StreamingHttpResponse(body, headers=headers)
