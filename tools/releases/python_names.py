@@ -131,7 +131,9 @@ def _details(path: str, value: Any, described: Collection[type]) -> Iterator[str
 def _call(path: str, function: Any, *, skipped: int) -> Iterator[str]:
     is_async = any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function))))
     yield f"{path}() async" if is_async else f"{path}()"
-    parameters = list(inspect.signature(function).parameters.values())[skipped:]
+    parameters = list(
+        inspect.signature(function, annotation_format=Format.FORWARDREF).parameters.values()
+    )[skipped:]
     for position, one in enumerate(parameters, 1):
         need = "required" if one.default is one.empty else "optional"
         if one.kind is one.VAR_POSITIONAL:
