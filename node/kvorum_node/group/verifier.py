@@ -314,7 +314,8 @@ class Verifier:
                     for node, progress in group.raft.followers.items()
                     if progress.recently_active and now <= heard.get(node, began) + SILENT_SECONDS
                 }
-                alive -= group.stalled.members  # they will not reach the index
+                # These members will not reach the index.
+                alive -= group.stalled.members | group.catch_ups.without_room
                 if now > began + SILENT_SECONDS:
                     alive -= group.catch_ups.followers.keys()
                 waiting = (alive | {group.raft.node}) & members - answers.keys()

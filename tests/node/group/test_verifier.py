@@ -498,6 +498,18 @@ async def test_a_verification_does_not_wait_for_a_stalled_member(
     assert set(verdicts(response).values()) == {SAME, UNKNOWN}
 
 
+async def test_a_verification_does_not_wait_for_a_member_without_room(
+    group: NodeGroup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leader, (full, _) = await group.leader(), followers(group)
+    replica = leader.node.replica
+    monkeypatch.setattr(replica, "members_without_room", lambda: frozenset({full.id}))
+    await eventually(lambda: replica.group.catch_ups.without_room)
+    async with asyncio.timeout(DEADLINE_SECONDS):
+        response = await verify(leader, seconds=3600.0)
+    assert verdicts(response)[node_name(full.id)] == UNKNOWN
+
+
 async def test_a_verification_does_not_wait_for_the_end_of_a_transfer(
     group: NodeGroup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
