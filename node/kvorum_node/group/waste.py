@@ -24,8 +24,8 @@ from kvorum_node.group.group import Group
 from kvorum_node.listeners import Listeners
 from kvorum_node.storage.engine import Engine
 
-SHORT_MS: Final = 10_000
-"""A watch needs this history to continue at another node."""
+SHORT_MS: Final = 30_000
+"""A watch needs this history to continue at another node. It waits 15 s for a frozen one."""
 SHORTEST_MS: Final = 1_000
 
 GARBAGE_SHARE: Final = 16

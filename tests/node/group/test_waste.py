@@ -12,7 +12,9 @@ import pytest
 
 import kvorum
 from kvorum import KV, Compacted, QuotaExceeded
-from kvorum.limits import KIB, MIB
+from kvorum._transport.cluster.watch_stream import SILENT_INTERVALS
+from kvorum.limits import DEFAULT_PROGRESS_INTERVAL_MS, KIB, MIB
+from kvorum_node.group.waste import SHORT_MS
 from kvorum_node.requests import space
 from tests.support.eventually import DEADLINE_SECONDS
 
@@ -42,6 +44,11 @@ async def until_compacted(kv: KV, revision: int) -> None:
             while True:
                 await kv.get("k", revision=revision, type="bytes")
                 await asyncio.sleep(0.01)
+
+
+def test_the_shortened_history_outlasts_the_wait_of_a_watch_for_a_frozen_node() -> None:
+    """The watch also needs time to reach another node."""
+    assert SHORT_MS >= 2 * SILENT_INTERVALS * DEFAULT_PROGRESS_INTERVAL_MS
 
 
 @pytest.mark.parametrize("is_on_disk", [False, True])
