@@ -1,17 +1,21 @@
 """Metrics, readiness and log lines of nodes with several groups."""
 
 import logging
+import math
 from unittest import mock
 
 import pytest
 
+from kvorum_node.group.housekeeping import compact
 from kvorum_node.group.timing import Timing
 from kvorum_node.namespaces.placement import Plan, nodes_of
 from kvorum_node.observability.metrics import render
 from kvorum_node.observability.readiness import Readiness, why_not_stoppable
+from kvorum_node.observability.security_status import NO_WARNINGS
 from kvorum_node.process.logs import _render_text
 from kvorum_node.raft.freshness import Freshness
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId
+from kvorum_node.services.status import status_of
 from kvorumpb.v1.kv_pb2 import Call
 from kvorumpb.v1.namespace_pb2 import WaitingMoves
 from tests.support.eventually import DEADLINE_SECONDS, eventually
@@ -24,6 +28,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 FAST = Timing(tick_seconds=0.02, election_timeout_seconds=0.5)
 HAS_LEADER = "kvorum_namespace_has_leader"
+HISTORY = "kvorum_namespace_history_seconds"
 
 
 async def test_only_a_namespace_that_evicts_counts_evictions() -> None:
@@ -35,6 +40,31 @@ async def test_only_a_namespace_that_evicts_counts_evictions() -> None:
         series = "kvorum_namespace_evicted_records_total"
         await eventually(lambda: Reading(render(group[1].node))[series] == 1)
         assert render(group[1].node).decode().count(series + "{") == 1
+
+
+async def test_the_metric_and_the_status_show_how_far_back_the_history_goes() -> None:
+    async with NodeGroup(1, report=NEWEST, timing=FAST) as group:
+        await group.create("shop")
+        node = group[1].node
+        replica = node.replicas[GroupId(2)]
+
+        async def put(later_ms: int) -> int:
+            await group.call(Call(put={"namespace": "shop", "key": b"k"}))
+            written_ms = replica.group.machine.log_time_ms
+            replica.group.clock.observe(written_ms + later_ms)
+            return written_ms
+
+        def shown_at(now_ms: int) -> tuple[float, int]:
+            with mock.patch.object(replica.group, "now_ms", return_value=now_ms):
+                seconds = Reading(render(node)).of(HISTORY, kvorum_namespace="shop")
+                return seconds, status_of(node, GroupId(2), NO_WARNINGS, None).history_ms
+
+        assert shown_at(replica.group.now_ms()) == (0, 0)
+        first_ms, second_ms = await put(20_000), await put(0)
+        assert second_ms - first_ms >= 20_000
+        assert shown_at(first_ms + 90_500) == (90.5, 90_500)
+        await compact(replica.group, 1, deadline=math.inf)
+        assert shown_at(second_ms + 7_000) == (7, 7_000)
 
 
 async def test_each_group_has_series_until_it_is_dropped(caplog: pytest.LogCaptureFixture) -> None:

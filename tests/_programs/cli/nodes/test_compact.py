@@ -17,6 +17,7 @@ class FakeAdmin(AdminStub):
     """Records the compactions, and reports two nodes. The second node is full."""
 
     oldest_revision = 0
+    alarm = FULL
     error: KvorumError | None = None
     asked: list[int]
 
@@ -46,9 +47,10 @@ class FakeAdmin(AdminStub):
             quota_bytes=2_000_000_000,
             free_bytes=34_500_000_000,
             min_free_bytes=256_000_000,
-            alarms=[FULL],
+            history_ms=89_500,
+            alarms=[self.alarm],
         )
-        follower = cluster_pb2.GetStatusResponse(name="n2", alarms=[FULL])
+        follower = cluster_pb2.GetStatusResponse(name="n2", alarms=[self.alarm])
         return Survey.of([("h1:1", leader), ("h2:1", follower)])
 
 
@@ -83,6 +85,23 @@ def test_status_prints_each_alarm_once(admin: FakeAdmin) -> None:
     assert (rows[0]["store_bytes"], rows[0]["quota_bytes"]) == (12_345_678, 2_000_000_000)
     assert (rows[0]["free_bytes"], rows[0]["min_free_bytes"]) == (34_500_000_000, 256_000_000)
     assert rows[1]["free_bytes"] is None
+
+
+def test_status_shows_how_far_back_the_history_goes(admin: FakeAdmin) -> None:
+    assert kvorum("status", env=TARGET).out.count("the history goes back 1m30s\n") == 1
+    rows = json.loads(kvorum("status", "--json", env=TARGET).out)["nodes"]
+    assert [row["history_seconds"] for row in rows] == [89.5, None]
+
+
+def test_status_says_that_a_majority_has_room(
+    admin: FakeAdmin, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    alarm = cluster_pb2.Alarm(kind=cluster_pb2.Alarm.LOW_SPACE, node="n2", message="n2 is full")
+    alarm.by_other_files = alarm.majority_has_room = True
+    monkeypatch.setattr(admin, "alarm", alarm)
+    out = kvorum("status", env=TARGET).out
+    assert "n2 has no room: n2 is full. Move the other files" in out
+    assert "writes are refused" not in out
 
 
 def test_status_shows_the_free_space(admin: FakeAdmin) -> None:
