@@ -32,8 +32,9 @@ async def write_until_refused(kv: KV) -> tuple[int, QuotaExceeded]:
 
 
 async def until_there_is_room(admin: ClusterAdmin) -> None:
+    """Ask all nodes: a full leader hands over, and the next one hears of the alarms only later."""
     async with asyncio.timeout(ROOM_SECONDS):
-        while (await admin.status(await admin.find_leader())).alarms:  # noqa: ASYNC110 - no event
+        while any([(await admin.status(one)).alarms for one in admin.addresses]):  # noqa: ASYNC110 - no event
             await asyncio.sleep(0.2)
 
 
@@ -51,8 +52,7 @@ async def test_writes_stop_at_the_quota_and_go_on_when_there_is_room(
         assert error.metadata["node"] in ("n1", "n2", "n3")
         assert error.metadata["limit"] == "quota_bytes"
         assert "its quota is 67,108,864" in str(error)
-        leader = await admin.find_leader()
-        status = await admin.status(leader)
+        status = await admin.status(empty_cluster.node(error.metadata["node"]).address)
         assert status.quota_bytes == QUOTA_BYTES
         assert error.metadata["node"] in {alarm.node for alarm in status.alarms}
 
