@@ -20,6 +20,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final, Protocol
 
+from kvorum.limits import MIB
 from kvorum_node.group.group import Group
 from kvorum_node.listeners import Listeners
 from kvorum_node.storage.engine import Engine
@@ -27,6 +28,8 @@ from kvorum_node.storage.engine import Engine
 SHORT_MS: Final = 30_000
 """A watch needs this history to continue at another node. It waits 15 s for a frozen one."""
 SHORTEST_MS: Final = 1_000
+SMALL_BYTES: Final = MIB
+"""So much of the short history stays even if other files have left no space on a disk."""
 
 GARBAGE_SHARE: Final = 16
 """A rewrite needs garbage of this fraction of the state. The history leaves room for it."""
@@ -70,7 +73,7 @@ class Waste:
             revision = machine.revision_at(now_ms - SHORT_MS)
         else:
             revision = history.revision_leaving(room, keep_after_ms=now_ms - SHORT_MS)
-        half = max(room, (size + spare) // 2)
+        half = max(room, (size + spare) // 2, SMALL_BYTES)
         return max(revision, history.revision_leaving(half, keep_after_ms=now_ms - SHORTEST_MS))
 
     def review(self) -> None:

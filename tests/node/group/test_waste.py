@@ -14,6 +14,7 @@ import kvorum
 from kvorum import KV, Compacted, QuotaExceeded
 from kvorum._transport.cluster.watch_stream import SILENT_INTERVALS
 from kvorum.limits import DEFAULT_PROGRESS_INTERVAL_MS, KIB, MIB
+from kvorum_node.group import housekeeping
 from kvorum_node.group.waste import SHORT_MS
 from kvorum_node.requests import space
 from tests.support.eventually import DEADLINE_SECONDS
@@ -100,3 +101,19 @@ async def test_the_history_gives_way_before_a_disk_is_full(
     monkeypatch.setattr(space, "disk_usage", lambda _: usage)
     async with kvorum.open(tmp_path) as kv:
         await until_compacted(kv, await write(kv, lambda _: "k", 2 * MIB, 100 * KIB))
+
+
+async def test_a_few_writes_keep_their_short_history_on_a_nearly_full_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Other files have left no space at all, but the disk has no alarm yet."""
+    monkeypatch.setattr("kvorum_node.group.waste.SHORT_MS", 600_000)
+    usage = disk_usage(tmp_path)._replace(free=space.MIN_FREE_BYTES + MIB)
+    monkeypatch.setattr(space, "disk_usage", lambda _: usage)
+    async with kvorum.open(tmp_path) as kv:
+        await kv.namespaces.create("busy")
+        busy = kv.namespace("busy")
+        first = await write(kv, lambda _: "k", 3 * KIB, KIB)
+        await until_compacted(busy, await write(busy, lambda _: "k", 2 * MIB, 100 * KIB))
+        await asyncio.sleep(2 * housekeeping.QUIET_PERIOD_SECONDS)  # a further check of the space
+        assert await kv.get("k", revision=first, type="bytes")
