@@ -64,7 +64,7 @@ async def test_a_request_has_the_job_and_a_signature_for_each_secret(
 ) -> None:
     async def route(request: web.Request) -> web.Response:
         received.append((await request.read(), request.headers))
-        return web.Response(status=204)
+        return web.Response(status=204, headers={"Content-Security-Policy": "x" * 20_000})
 
     received, group = [], "Zoë\r\nX-Admin: 1, 100%"
     (file := tmp_path / "secrets").write_text("\r\n".join(SECRETS), "utf-8-sig")

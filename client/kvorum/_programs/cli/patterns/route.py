@@ -42,6 +42,8 @@ _REFUSED_PAUSE_SECONDS: Final = 1.0
 """How long a slot rests after a refused connection. Its job then returns to all workers."""
 _MAX_RETRY_AFTER_SECONDS: Final = 7 * 86_400.0
 _ERROR_BYTES: Final = 300
+_MAX_HEADER_BYTES: Final = 1 << 20
+"""The default is 8 KB, so a long security policy would let a finished job run again."""
 _MIN_SECRET_BYTES: Final = 24
 _REMEDY: Final = 'create one with: echo "whsec_$(openssl rand -base64 32)"'
 
@@ -68,6 +70,8 @@ class Route:
         self._session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(force_close=True, limit=0, ttl_dns_cache=1),
             cookie_jar=aiohttp.DummyCookieJar(),
+            max_line_size=_MAX_HEADER_BYTES,
+            max_field_size=_MAX_HEADER_BYTES,
             timeout=aiohttp.ClientTimeout(connect=min(_CONNECT_SECONDS, self._patience_seconds)),
         )
         return self
