@@ -348,7 +348,6 @@ async def test_an_update_tells_nested_fields_from_flat_keys(memory: KV) -> None:
     [
         ({}, {}, "os.name"),
         ({"os": {"name": "bsd"}}, {}, "os.path"),
-        ({}, {"os": {}}, "os.kernel.version"),
     ],
 )
 async def test_an_update_does_not_guess_the_form_of_a_name_with_a_dot(
@@ -362,3 +361,11 @@ async def test_an_update_does_not_guess_the_form_of_a_name_with_a_dot(
     await app.update("2", lambda old: old | {name: "x"})
     await app.update("2", {name: "y"})
     assert (await app.get("2")).value == old | {name: "y"}
+
+
+async def test_the_forms_of_a_deeper_name_keep_the_existing_object(memory: KV) -> None:
+    await (app := users(memory)).put("1", {"files": {"b": 1}})
+    with pytest.raises(InvalidArgument) as raised:
+        await app.update("1", {"files.a.txt": 2})
+    assert "update(id, {'files.a': {'txt': value}})" in str(raised.value)
+    assert "sets 'a.txt' in the object 'files'" in str(raised.value)

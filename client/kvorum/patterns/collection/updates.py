@@ -94,8 +94,8 @@ class Update:
                 raise
             return self.to(_patched(self.before, fields, self._key))
         for name in map(str, fields.keys() - (paths or {}).keys()):
-            if _is_guess(self.before, after, name):
-                raise _two_forms(name)
+            if key := _guessed_key(self.before, after, name):
+                raise _two_forms(name, key)
         return value
 
     def by_function(self, change: object) -> Value:
@@ -207,29 +207,30 @@ def _with_nested(value: Any, fields: Mapping[Any, Any], paths: set[str] | None) 
     return _with_fields(value, flat)
 
 
-def _is_guess(before: Any, after: Any, name: str) -> bool:
-    """Whether the name has become a flat key, although nothing in the record shows this form."""
+def _guessed_key(before: Any, after: Any, name: str) -> str | None:
+    """The end of the name that has become a flat key, although the record shows no such form."""
     head, dot, rest = name.partition(".")
     if not dot:
-        return False
+        return None
     if isinstance(after, Mapping) and name in after:
-        return head not in after and not _has_flat(before, head + dot)
-    return _is_guess(_member(before, head), _member(after, head), rest)
+        return None if head in after or _has_flat(before, head + dot) else name
+    return _guessed_key(_member(before, head), _member(after, head), rest)
 
 
 def _member(value: Any, name: str) -> Any:
     return value.get(name) if isinstance(value, Mapping) else getattr(value, name, None)
 
 
-def _two_forms(name: str) -> InvalidArgument:
-    *parents, field = name.split(".")
-    nested = f"{{{field!r}: value}}"
-    for parent in reversed(parents):
-        nested = f"{{{parent!r}: {nested}}}"
+def _two_forms(name: str, key: str) -> InvalidArgument:
+    start, (head, *parts) = name.removesuffix(key), key.split(".")
+    nested = "".join(f"{{{part!r}: " for part in parts) + "value" + "}" * len(parts)
+    flat = f"update(id, lambda old: old | {{{key!r}: value}})"
+    if start:
+        flat = f"a function that sets {key!r} in the object {start[:-1]!r}"
     return InvalidArgument(
-        f"the record has no {'.'.join(parents)!r}, so {name!r} can be a nested field or a key with"
-        f" a dot: write the whole object, as in update(id, {nested}), or add the key with"
-        f" update(id, lambda old: old | {{{name!r}: value}})"
+        f"the record has no {start + head!r}, so {name!r} can be a nested field or a key with a"
+        f" dot: write the whole object, as in update(id, {{{start + head!r}: {nested}}}), or add"
+        f" the key with {flat}"
     )
 
 
