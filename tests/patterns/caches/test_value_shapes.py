@@ -12,6 +12,7 @@ from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import pytest
+from django.utils.datastructures import MultiValueDict
 from django.utils.safestring import SafeString
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -160,6 +161,13 @@ def test_a_defaultdict_keeps_a_built_in_default(store: SyncKV, factory: type) ->
         groups = cache.get_or_compute(number, lambda: defaultdict(factory, {1: factory()}))
         assert (list(groups), type(groups[2])) == ([1], factory)
     assert cache.statistics.hits == 1
+
+
+def test_a_dict_with_several_values_for_a_key_loses_none(store: SyncKV) -> None:
+    cache, number = Cache(store, "results", ttl=60), next(NUMBERS)
+    for _ in range(2):
+        page = cache.get_or_compute(number, lambda: {"query": MultiValueDict({"tag": ["a", "b"]})})
+        assert dict(page["query"]) == {"tag": ["a", "b"]}
 
 
 def test_a_fixed_offset_keeps_its_name(store: SyncKV) -> None:

@@ -109,8 +109,12 @@ def _flatten_container(
 
 
 def _base_of(kind: type) -> type | None:
-    """A template would escape the base class of safe HTML, so it has none."""
-    bases = () if hasattr(kind, "__html__") else kind.__mro__
+    """The class that can replace a subclass, if there is one.
+
+    A template would escape safe HTML as text. As a dict, the query of a request would keep only one
+    value of each key.
+    """
+    bases = () if hasattr(kind, "__html__") or hasattr(kind, "getlist") else kind.__mro__
     return next(filter(_TO_BASE.__contains__, bases), None)
 
 
