@@ -261,6 +261,19 @@ test("an object without an ID is refused as a user", async () => {
   await assert.rejects(promisify(stores.userField.set)("a", data), /"passport.user.email"/);
 });
 
+test("a login whose user has no ID gets the status 500", async (context) => {
+  context.mock.method(process, "emitWarning", () => {});
+  const store = expressStore(session, kv, { userField: "user" });
+  const visit = await browserOf(context, { store, resave: false });
+  const logIn = assign({ user: { name: "olga" } });
+  await assert.rejects(visit(logIn), /"user.email"/);
+  await visit(assign({ cart: 1 }));
+  await assert.rejects(visit(logIn), /"user.email"/);
+  // The ObjectId of MongoDB becomes text only when it is stored.
+  await visit((data) => (data.user = { toJSON: () => "olga" }));
+  await visit((data) => assert.deepEqual([data.user, data.cart], ["olga", 1]));
+});
+
 test("a response is final while the store saves its session", async (context) => {
   const app = express().use(session({ store, secret: "test", resave: false, saveUninitialized: true }));
   app.get("/", (request, response, next) => {

@@ -165,14 +165,30 @@ class Sessions {
     this.visits.set(request, visit);
     if (visit) this.hold(request, visit, generate);
     // express-session reports the error of a save only after it has sent the status 200.
-    if (response && !this.knowsUser) guardResponse(response, () => this.refusalOf(request));
+    if (response && (!this.knowsUser || this.options.userField))
+      guardResponse(response, () => this.refusalOf(request));
     return visit;
   }
 
   private refusalOf(request: Request): string | undefined {
-    if (!request.session || !this.lacksUserField(request.session)) return undefined;
-    request.sessionID = undefined; // express-session then neither saves it nor sets its cookie.
-    return NEEDS_USER_FIELD;
+    const { session } = request;
+    if (!session) return undefined;
+    const problem = this.lacksUserField(session) ? NEEDS_USER_FIELD : this.problemOfUser(session);
+    // express-session then neither saves the session nor sets its cookie.
+    if (problem) request.sessionID = undefined;
+    return problem;
+  }
+
+  /** Why the changes of a request cannot be stored with the value in its `userField`. */
+  private problemOfUser(session: Session): string | undefined {
+    const { userField } = this.options;
+    if (!userField || isUserId(valueAt(session, userField) ?? "")) return undefined;
+    try {
+      // A value such as an ObjectId becomes text only when it is encoded.
+      if (hasChanges(this.seen.get(session), session)) this.userOf(decode(encode(session)));
+    } catch (error) {
+      return (error as Error).message;
+    }
   }
 
   /** A request that stores nothing passes, because it may not have reached Passport's middleware. */
@@ -477,7 +493,7 @@ class Sessions {
   private userOf(session: Session): string {
     const { userField } = this.options;
     const user = userField ? valueAt(session, userField) : undefined;
-    if (typeof user === "string" || Number.isSafeInteger(user)) return `${user}`;
+    if (isUserId(user)) return `${user}`;
     if (user === undefined) return "";
     throw wrongType(
       `text or an integer in the userField "${userField}" of the session, or an object with one of ` +
@@ -495,6 +511,8 @@ class Sessions {
     return positive(typeof age === "number" ? Math.max(1, Math.ceil(age)) : this.options.ttlMs);
   }
 }
+
+const isUserId = (user: unknown) => typeof user === "string" || Number.isSafeInteger(user);
 
 /** The ID in the SessionStore, which is no secret. */
 const publicId = (id: string) => sha256(id).toString("base64url").slice(0, 16);
