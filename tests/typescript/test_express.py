@@ -125,9 +125,10 @@ async def test_the_console_does_not_undo_a_logout(node: SecuredNode, site: Path)
         _, [cookie] = await log_in()
         _, log_out = await express.begin(cookie.partition(";")[0], [("end",)])
         await log_out()
-        await page.get_by_role("row", name="delete").get_by_role("link").wait_for()
+        deleted = page.get_by_role("row", name="delete").get_by_role("link", name="expiring:")
+        await deleted.wait_for()
         assert "ann-the-user" not in await page.content()
-        await page.get_by_role("row", name="delete").get_by_role("link").click()
+        await deleted.click()
         await page.get_by_role("link", name="Show the contents").click()
         await page.get_by_text("ann-the-user").wait_for()
         assert await page.get_by_role("button", name="Restore").count() == 0
@@ -269,7 +270,10 @@ RETURNING = """
 const server = app.listen(0, "127.0.0.1", async () => {
   const headers = { "last-event-id": "999999", connection: "close" };
   const response = await fetch(`http://127.0.0.1:${server.address().port}/sales`, { headers });
-  process.stdout.write(await response.text());
+  for await (const text of response.body.pipeThrough(new TextDecoderStream())) {
+    process.stdout.write(text);
+    if (text.includes("data:")) stopping.abort();
+  }
   server.close();
   kv.close();
 });
@@ -286,4 +290,4 @@ async def test_an_unknown_id_of_a_browser_is_removed(node: SecuredNode, site: Pa
         KVORUM_TLS_CA=str(node.certificates.tls().ca),
         KVORUM_TOKEN=node.tokens["administrator"],
     )
-    assert ended.stdout == "id:\nevent: reset\ndata:\n\n"
+    assert ended.stdout == ":\n\nevent: reset\nid:\ndata: null\n\n"
