@@ -1,6 +1,6 @@
 // The page "Changes". pages/changes.py explains why it polls.
 
-import { load, repeat } from "./console.js";
+import { heldRows, load, repeat } from "./console.js";
 
 const INTERVAL_MS = 1000;
 const MAX_ROWS = 1000;
@@ -44,13 +44,20 @@ function showProgress(behind) {
   showState("Live", "good", count ? counted + kept : "");
 }
 
+/** New rows would move all others. */
+function mustWait() {
+  const isHeld = !isPaused && heldRows(rows).length > 0;
+  if (isHeld) showState("Paused", "warn", "until you leave the row");
+  return isPaused || isHeld;
+}
+
 async function follow() {
-  if (isPaused) return;
+  if (mustWait()) return;
   address.searchParams.set("since", revision);
   address.searchParams.set("namespace_id", namespace);
   address.searchParams.set("backlog", backlog);
   const { page } = await load(address);
-  if (isPaused) return; // the same changes are loaded again after the pause
+  if (mustWait()) return; // the same changes are loaded again after the pause
   const fresh = page?.getElementById("following");
   if (!fresh) {
     const reason = page?.querySelector("h1")?.textContent ?? "The console does not answer";

@@ -1,7 +1,8 @@
 // What all pages share. A page asks for a behavior with an attribute:
 //
 //   data-live       on an element with an id: its contents follow the server. The value can be the
-//                   address to load, by default that of the page. Give rows an id too.
+//                   address to load, by default that of the page. Give rows an id too. A refresh
+//                   waits if it would move the row that has the pointer or the keyboard's focus.
 //   data-interval   inside such an element: the seconds between refreshes, if they are expensive.
 //   data-confirm    on a form: the question to ask before it is sent.
 //   data-draft      on a form with autocomplete="off": what was typed survives Back, a reload and
@@ -17,6 +18,7 @@ const INTERVAL_MS = 2000;
 const TIMEOUT_MS = 15000;
 const DOUBLE_TAP_MS = 500;
 const DOUBLE_TAP_PIXELS = 40;
+const BORDER_PIXELS = 1; // a row grows by a part of the border when it gets a neighbor
 
 /** Load a page. Status 0 means that the console does not answer. A download has no page. */
 export async function load(address) {
@@ -85,6 +87,34 @@ export async function repeat(work, interval = INTERVAL_MS) {
 // A form must stay as it was when its question was asked.
 const isAsking = () => document.querySelector("dialog[open]");
 
+// A finger leaves `:hover` on the row that it has touched last.
+let isTouching = false;
+
+/** Return the rows in an element that have the pointer or the keyboard's focus. */
+export function heldRows(holder) {
+  const isHeld = (row) =>
+    (!isTouching && row.matches(":hover")) || row.querySelector(":focus-visible");
+  return [...holder.querySelectorAll("tbody tr")].filter(isHeld);
+}
+
+/** Text above a row can move it as well as other rows can, so a copy is refreshed and measured. */
+function movesHeldRow(part, fresh) {
+  const ids = heldRows(part).map((row) => row.id);
+  if (!ids.length) return false;
+  const edges = (holder) =>
+    ids.flatMap((id) => {
+      const row = [...holder.querySelectorAll("tr")].find((one) => one.id === id);
+      const box = row?.getBoundingClientRect() ?? { top: Infinity, bottom: Infinity };
+      return [box.top, box.bottom].map((edge) => edge - holder.getBoundingClientRect().top);
+    });
+  const [before, trial] = [edges(part), part.cloneNode(true)];
+  morphChildren(trial, fresh.cloneNode(true));
+  part.after(trial);
+  const after = edges(trial);
+  trial.remove();
+  return after.some((edge, place) => Math.abs(edge - before[place]) > BORDER_PIXELS);
+}
+
 const refreshedAt = new WeakMap();
 
 function isTooEarly(part) {
@@ -106,7 +136,9 @@ async function refreshParts() {
     const { status, page } = pages.get(address);
     const fresh = page?.getElementById(part.id);
     if (fresh) refreshedAt.set(part, performance.now());
-    if (fresh && !isAsking()) morphChildren(part, fresh);
+    const mustWait = Boolean(fresh) && movesHeldRow(part, fresh);
+    if (fresh && !mustWait && !isAsking()) morphChildren(part, fresh);
+    part.classList.toggle("held", mustWait);
     if (!fresh && status >= 400) failure = page.querySelector("h1")?.textContent ?? "Error";
     part.classList.toggle("stale", !fresh);
   }
@@ -321,6 +353,9 @@ function submitChoice({ target }) {
   target.form.reset();
 }
 
+addEventListener("pointerover", ({ pointerType }) => {
+  isTouching = pointerType === "touch";
+});
 addEventListener("pagehide", keepDrafts);
 addEventListener("pageshow", finishSending);
 addEventListener("pageshow", restoreDrafts);
