@@ -279,7 +279,8 @@ def test_purge_deletes_the_waiting_jobs(every_store: SyncKV) -> None:
 def test_groups_are_shown_paused_and_resumed(every_store: SyncKV) -> None:
     ids = [queue("put", MAILS, "1", "--group", group).out.strip() for group in "abb"]
     assert queue("pause", MAILS, "a").out == "the group 'a' is paused\n"
-    assert re.search(r"b +2 +active\s+a +1 +paused", queue("status", MAILS).out)
+    assert re.search(r"b +2 +active +\d+s\s+a +1 +paused +\d+s", queue("status", MAILS).out)
+    assert "a (paused)" in queue("status", MAILS, ids[0]).out
     [paused] = as_json("status", MAILS)["paused_groups"]
     assert paused == {**paused, "name": "a", "jobs": 1, "is_paused": True}
     assert "(paused)" in queue("list").out

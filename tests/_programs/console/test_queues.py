@@ -11,6 +11,7 @@ from kvorum import KV
 from kvorum._programs.console.pages import queues
 from kvorum.errors import NoLeader
 from kvorum.patterns import Queue
+from kvorum.patterns.queue import statistics
 from tests.support.client.jobs import fail, take
 from tests.support.web.consoles import hidden_fields, links, web_client
 
@@ -179,6 +180,35 @@ async def test_the_largest_and_the_paused_groups_are_shown(
     ids = [await queue.put(1, group=group) for group in ("<b>", "a", "a")]
     await queue.pause("<b>")
     page = (await web.get("/queues/jobs?name=q")).text
-    cells = re.sub("<[^>]*>", " ", page.partition("<h2>Groups")[2]).split()
-    assert "a 2 active &lt;b&gt; 1 paused" in " ".join(cells)
+    cells = re.sub("<[^>]*>", " ", page.partition('aria-label="Groups"')[2]).split()
+    assert re.search(r"a 2 \S+ Pause &lt;b&gt; paused 1 \S+ Resume", " ".join(cells))
     assert "&lt;b&gt;" in (await web.get(f"/queues/job?name=q&id={ids[0]}")).text
+
+
+async def test_a_group_lists_its_jobs_in_their_order(site: httpx.AsyncClient, kv: KV) -> None:
+    queue = Queue(kv, "{q}")
+    ids = [await queue.put(number, group="a:b") for number in range(4)]
+    ids.append(await queue.put(4, group="a:b", delay=600))
+    await fail(queue, 1)
+    await take(queue, lease=600)
+    await queue.cancel(ids[2])
+    await queue.put(5, group="a")
+    page = await site.get("/queues/jobs?name={q}&group=a:b")
+    forms = hidden_fields(page, "/queues/delete")
+    shown = [(form["id"], form["state"]) for form in forms]
+    assert shown == [(ids[1], "running"), (ids[3], "waiting"), (ids[4], "delayed")]
+    page = await site.post("/queues/delete", data=forms[1])
+    assert [form["id"] for form in hidden_fields(page, "/queues/delete")] == [ids[1], ids[4]]
+    assert (await site.get("/queues/jobs?name={q}&group=a&cursor=x")).status_code == 400
+
+
+async def test_a_queue_says_that_it_has_not_compared_all_groups(
+    web: httpx.AsyncClient, memory: KV, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(statistics, "_PAGE_PLACES", 2)
+    monkeypatch.setattr(statistics, "_MAX_GROUPS", 2)
+    for group in "abczzz":
+        await Queue(memory, "q").put(1, group=group)
+    assert "A larger group or an older job may be" in (await web.get("/queues/jobs?name=q")).text
+    assert "at least" in (await web.get("/queues")).text
+    assert "3 jobs wait" in (await web.get("/queues/jobs?name=q&group=z")).text

@@ -306,8 +306,9 @@ async def test_a_reader_of_one_stream_follows_it(
     await expect(page.get_by_role("cell", name="open")).to_be_visible()
     await tab.check("streams")
     await link(page, "chat:").click()
+    await page.mouse.move(0, 0)
     await chat.append("password: hunter2")
-    await expect(page.locator("td.mono:last-child")).to_have_text(["password: •••", HTML])
+    await expect(page.locator("td pre")).to_have_text(["password: •••", HTML])
     await tab.check("stream")
     await link(page, "Show the contents").click()
     await expect(page.get_by_text("hunter2")).to_be_visible()
@@ -370,6 +371,7 @@ async def test_selected_text_does_not_freeze_a_page(
     async with Lock(store, "report", ttl=600):
         await page.goto("/locks")
         await link(page, "report").select_text()
+        await link(page, "report").blur()  # Unlike a mouse, Playwright gives it a visible focus.
         async with Lock(store, "other", ttl=600):
             await expect(link(page, "other")).to_be_visible()
         assert await page.evaluate("getSelection().toString()") == "report"

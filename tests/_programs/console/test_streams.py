@@ -12,6 +12,10 @@ from kvorum.patterns import Stream, stream_names
 from tests.support.web.consoles import hidden_fields, links
 
 
+def numbers(page: str) -> list[str]:
+    return re.findall('<span class="literal">(.*?)</span>', page)
+
+
 async def test_the_list_leads_to_the_newest_entries_of_each_stream(
     site: httpx.AsyncClient, kv: KV, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -28,11 +32,28 @@ async def test_the_list_leads_to_the_newest_entries_of_each_stream(
         for address in links(listed, "/streams/stream"):
             page = (await site.get(address)).text
             names += re.findall('<h1 class="mono">(.*)</h1>', page)
-            assert re.findall('<td class="mono">(.*)</td>', page) == ["3", "2"]
+            assert numbers(page) == ["3", "2"]
             assert "of 4 that were appended" in page
         following = [*map(html.unescape, re.findall('rel="next" href="([^"]+)', listed.text))]
     assert names == await stream_names(kv, "a")
     assert (await site.get("/streams/stream?name=c")).status_code == 404
+
+
+async def test_the_pages_of_a_trimmed_stream_have_each_entry_once(
+    site: httpx.AsyncClient, kv: KV, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(streams, "PAGE_ENTRIES", 2)
+    for number in range(1, 9):
+        await Stream(kv, "a", max_length=5).append(number)
+    for place, rel, expected in (("", "next", "87 65 4"), ("&first=1", "prev", "54 76 8")):
+        following, pages = [f"/streams/stream?name=a{place}"], []
+        while following:
+            page = (await site.get(following[0])).text
+            pages.append("".join(numbers(page)))
+            following = [*map(html.unescape, re.findall(f'rel="{rel}" href="([^"]+)', page))]
+        assert " ".join(pages) == expected
+    for place in ("last=3", "first=9"):
+        assert "not have these" in (await site.get(f"/streams/stream?name=a&{place}")).text
 
 
 async def test_the_streams_of_single_partitions_have_their_own_pages(
@@ -43,7 +64,7 @@ async def test_the_streams_of_single_partitions_have_their_own_pages(
         await Stream(memory.namespace(f"shop/{number}"), "a").append(number)
     listed = await web.get("/ns/shop/streams")
     pages = [await web.get(one) for one in re.findall(r'href="(\S+/stream\?\S+)"', listed.text)]
-    assert [re.findall('<td class="mono">(.*)</td>', page.text) for page in pages] == [["0"], ["1"]]
+    assert [numbers(page.text) for page in pages] == [["0"], ["1"]]
 
 
 async def test_the_name_of_a_stream_can_hide_its_entries(

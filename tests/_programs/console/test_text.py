@@ -1,5 +1,6 @@
 """Keys and values as text: without ambiguity, bounded, and without secrets."""
 
+import json
 import pickle
 
 import msgpack
@@ -114,10 +115,25 @@ def test_a_field_is_found_in_binary_values() -> None:
         "TokenError: it has expired",
         '"The session of your Subscription is over."',
         '{"key":"sessions-per-day"}',
+        '{"usage":{"total_tokens":12,"prompt_tokens_details":{"cached_tokens":null}}}',
+        '{"totalTokenCount": 12}',
     ],
 )
 def test_a_mere_word_is_no_secret(value: str) -> None:
     assert (text.secret_in(value), text.until_secret(value)) == ("", value)
+
+
+@pytest.mark.parametrize("value", [{"token": 123456}, {"tokens": ["a"]}, {"tokens": "12"}])
+def test_only_a_count_of_tokens_is_no_secret(value: object) -> None:
+    for encoded in (json.dumps(value).encode(), msgpack.packb(value)):
+        assert text.secret_in(encoded)
+        assert text.preview("a", encoded).endswith("•••")
+
+
+def test_only_the_invisible_characters_of_emoji_are_kept_in_a_label() -> None:
+    emoji = "\u2764\ufe0f\u200d\U0001f525 1\ufe0f\u20e3 \U0001f468\u200d\U0001f469"
+    assert text.label(emoji) == emoji != text.show(emoji)
+    assert text.label("a\u200d\u2764\u200db\ufe0f") == "a\\u200d\u2764\\u200db\\ufe0f"
 
 
 def test_a_preview_is_one_short_line_without_secrets() -> None:

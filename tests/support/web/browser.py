@@ -34,9 +34,10 @@ AXE_SHA512 = (
 )
 
 DESKTOP = {"width": 1280, "height": 800}
+PHONE = {"width": 360, "height": 740}
 LOOKS = (
     ("dark", "dark", DESKTOP),
-    ("phone", "light", {"width": 360, "height": 740}),
+    ("phone", "light", PHONE),
     ("light", "light", DESKTOP),
 )
 """The name, color scheme and size of each check. Tests continue with the last one."""

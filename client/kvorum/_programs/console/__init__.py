@@ -9,6 +9,7 @@
     namespace_list.py  keeps the namespaces for the switch and their page
     formats.py         numbers, sizes and times for people
     text.py            keys and values as text, without secrets
+    msgpack_values.py  shows MessagePack as JSON
     session_keys.py    recognizes the keys of sessions
     records/           the logic of the pages "Keys" and "Record"
     pages/             one module for each page
@@ -23,6 +24,7 @@ Rules of this package:
 - After an action, the user is on the list from which they came, or has a link to it.
 - Typed text survives a reload, Back and each error. console.js keeps it.
 - A page refreshes itself, or shows the time at which it was read.
+- No refresh moves the row that has the pointer or the keyboard's focus.
 - What a list hides, the page of the record, job, flag or stream hides too, until a click.
 - Text from the store is never markup. Templates escape it, and do not use the filter `safe`.
 - Templates have no inline scripts or styles, because the content security policy forbids them.

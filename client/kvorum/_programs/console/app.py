@@ -41,7 +41,9 @@ from kvorum._programs.console.pages import (
 PAGES: Final = (cluster, namespaces, keys, record, changes, flags, queues, streams, locks)
 
 _NAMESPACE: Final = re.compile(rf"/ns/({namespaces.NAME.pattern})(?=/|\Z)")
-_LIST: Final = re.compile(rf"(?:{_NAMESPACE.pattern})?/(?:keys|changes)(?:\?[!-~]*)?")
+_LIST: Final = re.compile(
+    rf"(?:{_NAMESPACE.pattern})?/(?:keys|changes|streams/stream)(?:\?[!-~]*)?"
+)
 
 
 def create_app(console: Console, secret: Secrets, host: str = "127.0.0.1") -> ASGIApp:

@@ -14,7 +14,7 @@ such secrets, so that they are neither on a screen nor in the history of a brows
 Rules of this module:
 
 - The results are plain text. The templates, which have `FILTERS`, escape them for HTML.
-- No value is decoded by anything but UTF-8. In particular, a pickle is never loaded.
+- Values are decoded only as UTF-8 or MessagePack. In particular, a pickle is never loaded.
 - `parse` returns the bytes that were passed to `show` or `address`.
 """
 
@@ -26,7 +26,7 @@ from collections.abc import Callable
 from hashlib import blake2s
 from typing import Final
 
-from kvorum._programs.console import formats
+from kvorum._programs.console import formats, msgpack_values
 from kvorum._programs.console.session_keys import session_in
 from kvorum.codecs import Key, decode_key, encode_bound
 from kvorum.errors import InvalidArgument
@@ -41,6 +41,13 @@ _BLANK: Final = re.compile(
     "\U000e0100-\U000e01ef]"
 )
 """Characters that are invisible, although Python calls them printable."""
+_EMOJI: Final = (
+    "[\u00a9\u00ae\u203c\u2049\u2122\u2139\u2190-\u27ff\u2900-\u2bff\U0001f000-\U0001faff]"
+)
+_IN_EMOJI: Final = re.compile(
+    f"(?<={_EMOJI})\ufe0f|(?<=[0-9#*])\ufe0f\u20e3|(?:(?<={_EMOJI})|(?<={_EMOJI}\ufe0f))\u200d{_EMOJI}"
+)
+"""Begins with an invisible character that gives an emoji its colors, or joins it with the next."""
 _SUSPECT: Final = re.compile(r"[^ -\[\]-~]|^ | \Z|(?<= ) ")
 """Everything but printable ASCII; backslashes; spaces at an end or after another space."""
 _ESCAPE: Final = re.compile(
@@ -65,8 +72,13 @@ _AFTER_NAME: Final = (
     r"|>"  # XML
     r"|\np\d+\n"  # the oldest format of pickle
 )
+_COUNT: Final = (
+    rf"(?i:tokens(?:_?used)?|token_?count)(?:{_AFTER_NAME})(?:\d{{1,9}}|null|None)(?![\w-])"
+    r"|(?i:tokens_?details)"
+)
+"""The usage of a language model. The number in a field `token` can be a code for a login."""
 _SECRET_VALUE: Final = re.compile(
-    rf"(?P<word>(?i:{_WORDS}))[\w-]{{0,64}}(?:{_AFTER_NAME})"
+    rf"(?!{_COUNT})(?P<word>(?i:{_WORDS}))[\w-]{{0,64}}(?:{_AFTER_NAME})"
     r"|kvorum_[0-9a-f]{12}_"  # the ID of a token of kvorum
 )
 """What precedes a secret in text."""
@@ -85,25 +97,35 @@ _references: Final[dict[str, str]] = {}
 
 def show(key: Key) -> str:
     """Return a complete key or prefix in the notation, for example for the field of a form."""
-    text = _as_text(key)
+    return _show(_as_text(key), joins_emoji=False)
+
+
+def _show(text: str, *, joins_emoji: bool) -> str:
     # "e" with a combining accent looks like "é".
     is_composed = unicodedata.is_normalized("NFC", text)
 
     def replace(found: re.Match[str]) -> str:
         character = found[0]
+        if joins_emoji and _IN_EMOJI.match(text, found.start()):
+            return character
         is_plain = is_composed and not character.isascii() and character.isprintable()
         return character if is_plain and not _BLANK.match(character) else escape(character)
 
     return _SUSPECT.sub(replace, text)
 
 
-def label(key: Key, *, skip: int = 0, characters: int = LABEL_CHARACTERS) -> str:
-    """Return a key for a list or a title: without secrets, and with a gap if it is long.
+def label(
+    key: Key, *, skip: int = 0, characters: int = LABEL_CHARACTERS, reveal: bool = False
+) -> str:
+    """Return a key for a list or a title: by default without secrets, and with a gap if it is long.
 
-    `skip` is the number of bytes at the beginning that the page shows elsewhere.
+    `skip` is the number of bytes at the beginning that the page shows elsewhere. Unlike in `show`,
+    joined emoji have no escapes.
     """
-    parts = _split_secrets(key, skip)
-    shown = "".join("•••" if index % 2 else show(part) for index, part in enumerate(parts))
+    shown = "".join(
+        "•••" if index % 2 and not reveal else _show(part, joins_emoji=True)
+        for index, part in enumerate(_split_secrets(key, skip))
+    )
     if len(shown) <= characters:
         return shown
     # Half of an escape would look like another key.
@@ -147,10 +169,16 @@ def secret_name(key: Key) -> str:
     return "it seems to be a session" if session_in(text) else ""
 
 
+def hidden_part(key: Key) -> str:
+    """Say why `label` leaves out a part of a name, or return ""."""
+    return "a name seems to contain a secret" if _secret_spans(_as_text(key)) else ""
+
+
 def secret_in(*values: bytes | str) -> str:
     """Say why one of the values seems to contain a secret, or return ""."""
     for value in values:
-        start = value[:_SEARCHED_BYTES]
+        decoded = None if isinstance(value, str) else msgpack_values.as_json(value)
+        start = decoded or value[:_SEARCHED_BYTES]
         text = start if isinstance(start, str) else decode_key(start)
         found = _first_secret(text)
         if found is None and _BINARY.search(text):
@@ -177,6 +205,7 @@ def preview(
         return hidden(reason)
     if not value:
         return "(empty)"
+    value = msgpack_values.as_json(value) or value
     text = decode_key(value[: 4 * characters + 4])[: characters + 1]
     if _BINARY.search(text):
         return f"({binary_kind(value)}, {formats.size(len(value))})"
@@ -300,5 +329,5 @@ def _refer(secret: str) -> str:
 
 FILTERS: Final[dict[str, Callable[..., str]]] = {
     function.__name__: function
-    for function in (show, label, address, preview, until_secret, lines, one_line)
+    for function in (show, label, address, hidden_part, preview, until_secret, lines, one_line)
 }

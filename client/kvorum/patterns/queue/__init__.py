@@ -14,6 +14,7 @@ Modules:
     reports.py         what a queue reports about its jobs
     statistics.py      counts jobs and groups
     listing.py         finds the queues of a store, and the jobs in a state
+    group_listing.py   reads the jobs of one group
     dead_jobs.py       retries and deletes dead jobs
     purging.py         deletes the waiting jobs
     debouncing.py      replaces the job that has a key

@@ -66,7 +66,7 @@ def web_console(
     namespace: NamespaceOption = None,
     timeout: TimeoutOption = 5.0,
 ) -> None:
-    """Open a web interface for the nodes, keys, flags, queues and locks.
+    """Open a web interface for the nodes, keys, flags, queues, streams and locks.
 
     The console uses your credentials. Everybody who has its address with the token has your
     permissions, in all namespaces: --namespace only selects the first page.

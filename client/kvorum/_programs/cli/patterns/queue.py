@@ -23,6 +23,7 @@ from kvorum.entry import UpTo
 from kvorum.errors import Conflict, DecodeError, InvalidArgument, PermissionDenied, UniqueViolation
 from kvorum.patterns import JobInfo, JobPage, JobState, Queue, QueueStatistics, queue_names
 from kvorum.patterns.pattern_search import Place, count_jobs, find_queues, needs_partition
+from kvorum.patterns.queue.group_listing import is_group_paused
 
 if TYPE_CHECKING:
     from kvorum import KV
@@ -142,7 +143,8 @@ def status(
         if as_json:
             print_json(view.describe_job(job, with_value=True))
         else:
-            view.print_job(job)
+            is_paused = job.group is not None and await is_group_paused(place.kv, name, job.group)
+            view.print_job(job, is_paused=is_paused)
 
     async def show_queue(place: Place) -> None:
         queue = Queue(place.kv, name)

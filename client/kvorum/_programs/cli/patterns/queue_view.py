@@ -69,7 +69,8 @@ def print_queues(queues: Sequence[tuple[Place, QueueStatistics]]) -> None:
 
 
 def _oldest(counts: QueueStatistics) -> str:
-    return format_duration(int(counts.oldest_seconds)) + " (paused)" * counts.is_oldest_paused
+    seconds = "at least " * counts.has_more_groups + format_duration(int(counts.oldest_seconds))
+    return seconds + " (paused)" * counts.is_oldest_paused
 
 
 def print_groups(counts: QueueStatistics, limit: int) -> None:
@@ -77,10 +78,11 @@ def print_groups(counts: QueueStatistics, limit: int) -> None:
     groups = dict.fromkeys(counts.largest_groups[:limit] + counts.paused_groups[:limit])
     if not groups:
         return
-    table = console.new_table("group", "jobs", "state", numbers=["jobs"])
+    table = console.new_table("group", "jobs", "state", "oldest", numbers=["jobs", "oldest"])
     for group in groups:
         state = Text("paused", "yellow") if group.is_paused else Text("active")
-        table.add_row(console.line(group.name), f"{group.jobs:,}", state)
+        oldest = format_duration(int(group.oldest_seconds)) if group.oldest_seconds else "-"
+        table.add_row(console.line(group.name), f"{group.jobs:,}", state, oldest)
     out = console.out()
     out.print()
     out.print(table)
@@ -140,7 +142,7 @@ def print_dead_job(job: JobInfo[Any]) -> None:
         out.print("  error: ", console.line(error, "red"), sep="", soft_wrap=True)
 
 
-def print_job(job: JobInfo[Any]) -> None:
+def print_job(job: JobInfo[Any], *, is_paused: bool) -> None:
     facts = [
         ("id", job.id),
         ("state", job.state),
@@ -152,7 +154,7 @@ def print_job(job: JobInfo[Any]) -> None:
         ("attempts", str(job.attempts)),
         ("priority", str(job.priority)),
         ("key", job.key),
-        ("group", job.group),
+        ("group", f"{job.group} (paused)" if is_paused else job.group),
         ("value", _value(job, _SHOWN_BYTES)),
         *(("error", error) for error in job.errors),
     ]

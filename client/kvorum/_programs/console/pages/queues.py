@@ -1,10 +1,11 @@
-"""The page "Queues": all queues, the jobs of one queue, and one job."""
+"""The page "Queues": all queues, the jobs of one queue or group, and one job."""
 
 import difflib
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, Final, get_args
 
+from starlette.datastructures import QueryParams
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
@@ -26,12 +27,15 @@ from kvorum._programs.console.formats import counted
 from kvorum._programs.console.pages.addresses import number_in
 from kvorum.entry import UpTo
 from kvorum.errors import Conflict, PermissionDenied, UniqueViolation
-from kvorum.patterns import JobInfo, JobState, Queue, QueueStatistics
+from kvorum.patterns import GroupStatistics, JobInfo, JobState, Queue, QueueStatistics
 from kvorum.patterns.pattern_search import count_jobs, find_queues
+from kvorum.patterns.queue.group_listing import is_group_paused, read_group
 
 PAGE_QUEUES: Final = 50
 PAGE_JOBS: Final = 25
 PAGE_PAUSED_GROUPS: Final = 50
+FIRST_GROUPS: Final = 3
+"""So many of the largest groups, and of the other paused ones, are shown above the jobs."""
 
 _STORED_ERROR_CHARACTERS: Final = 500
 """A queue cuts longer errors."""
@@ -65,6 +69,8 @@ async def show_queues(request: Request) -> Response:
 async def show_jobs(request: Request) -> Response:
     kv, query = console_of(request).kv, request.query_params
     name, cursor = text.parse_name(query.get("name", "")), query.get("cursor")
+    if query.get("group"):
+        return await _show_group(request, name, text.parse_name(query["group"]))
     state = next((state for state in _STATES if state == query.get("state", "waiting")), None)
     if state is None:
         raise HTTPException(404, f"The states of a job are {', '.join(_STATES)}.")
@@ -75,20 +81,46 @@ async def show_jobs(request: Request) -> Response:
         page = await queue.search_dead(search, limit=UpTo(PAGE_JOBS), cursor=cursor)
     else:
         page = await queue.jobs(state, limit=UpTo(PAGE_JOBS), cursor=cursor)
+    first_groups, more_groups = _groups(counts)
     return render(
         request,
         "queue_jobs.html",
         name=name,
         state=state,
         states=_STATES,
-        cursor=cursor,
-        search=search,
+        place=_place(query) | {"search": search},
         counts=counts,
         page=page,
-        shown_groups=PAGE_PAUSED_GROUPS,
+        first_groups=first_groups,
+        more_groups=more_groups,
+        paused={group.name for group in counts.paused_groups},
         is_empty=not _total(counts),
         similar=[] if _total(counts) else await _similar(kv, name),
         interval=_interval([counts], page.jobs),
+    )
+
+
+def _groups(counts: QueueStatistics) -> tuple[list[GroupStatistics], list[GroupStatistics]]:
+    """Return the groups that are visible at once, and those that appear after a click."""
+    largest = counts.largest_groups[:FIRST_GROUPS]
+    paused = [group for group in counts.paused_groups if group not in largest]
+    first = [*largest, *paused[:FIRST_GROUPS]]
+    more = dict.fromkeys([*counts.largest_groups, *paused[:PAGE_PAUSED_GROUPS]])
+    return first, [group for group in more if group not in first]
+
+
+async def _show_group(request: Request, name: str, group: str) -> Response:
+    # A typed name can contain a secret, which the links of the page leave out.
+    place = _place(request.query_params) | {"group": text.address(group)}
+    found = await read_group(console_of(request).kv, name, group, PAGE_JOBS, place["cursor"])
+    return render(
+        request,
+        "queue_group.html",
+        name=name,
+        group=group,
+        found=found,
+        place=place,
+        interval=_interval([], found.page.jobs) + found.behind // _COUNTED_PER_SECOND,
     )
 
 
@@ -100,7 +132,7 @@ async def show_job(request: Request) -> Response:
     secret = ""
     if job is not None:
         secret = text.secret_of(name, job.data, *job.errors, job.traceback or "")
-        secret = secret or text.secret_name(job.key or "")
+        secret = secret or text.secret_name(job.key or "") or text.hidden_part(job.group or "")
     return render(
         request,
         "queue_job.html",
@@ -108,8 +140,8 @@ async def show_job(request: Request) -> Response:
         name=name,
         job=job,
         interval=interval,
-        cursor=query.get("cursor"),
-        search=query.get("search", ""),
+        is_paused=job and job.group and await is_group_paused(kv, name, job.group),
+        place=_place(query),
         reveal="reveal" in query,
         secret=secret,
         error_characters=_STORED_ERROR_CHARACTERS,
@@ -172,6 +204,18 @@ async def delete_dead(request: Request) -> Response:
     return redirect(request, back, message, "warn" if left else "good")
 
 
+async def pause(request: Request) -> Response:
+    queue, form, back = await _read_form(request)
+    await queue.pause(group := text.parse_name(form["chosen"]))
+    return redirect(request, back, f"The group {text.label(group)} is paused. Running jobs go on.")
+
+
+async def resume(request: Request) -> Response:
+    queue, form, back = await _read_form(request)
+    await queue.resume(group := text.parse_name(form["chosen"]))
+    return redirect(request, back, f"The group {text.label(group)} is resumed.")
+
+
 async def _read_form(request: Request) -> tuple[Queue[Any], Form, str]:
     """Return the queue, the form, and the address of the list to return to."""
     form = await form_of(request)
@@ -179,9 +223,9 @@ async def _read_form(request: Request) -> tuple[Queue[Any], Form, str]:
     return queue, form, url("/queues/jobs", name=form["name"], state=form["state"], **_place(form))
 
 
-def _place(form: Form) -> dict[str, str]:
-    """Return the page and the search of the list from which a form comes."""
-    return {name: form.get(name, "") for name in ("cursor", "search")}
+def _place(fields: QueryParams) -> dict[str, str]:
+    """Return the page, the search and the group of a list. `names` reveals the names of groups."""
+    return {name: fields.get(name, "") for name in ("cursor", "search", "group", "names")}
 
 
 def _show_change(request: Request, form: Form, job: str) -> Response:
@@ -215,6 +259,8 @@ routes = [
     Route("/queues/job", show_job),
     Route("/queues/retry", retry, methods=["POST"]),
     Route("/queues/delete", delete, methods=["POST"]),
+    Route("/queues/pause", pause, methods=["POST"]),
+    Route("/queues/resume", resume, methods=["POST"]),
     Route("/queues/retry-dead", retry_dead, methods=["POST"]),
     Route("/queues/delete-dead", delete_dead, methods=["POST"]),
 ]

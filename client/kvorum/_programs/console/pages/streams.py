@@ -1,4 +1,8 @@
-"""The page "Streams": the list of streams, and the newest entries of one. It only reads."""
+"""The page "Streams": the list of streams, and the entries of one. It only reads.
+
+The page of a stream follows the newest entries, unless its address has the number of its `first` or
+its `last` entry. Each entry leads to the page of its record, which shows the whole value.
+"""
 
 import asyncio
 from typing import Final, NamedTuple
@@ -7,17 +11,26 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from kvorum import KV, limits
+from kvorum import KV, Entry, UpTo, limits
 from kvorum._base.task_groups import gather_or_cancel
 from kvorum._programs.console import text
 from kvorum._programs.console.context import console_of, render
-from kvorum._programs.console.pages.addresses import foreign_partition
+from kvorum._programs.console.pages.addresses import foreign_partition, number_in
+from kvorum._programs.console.records import values
 from kvorum.errors import DecodeError, PermissionDenied
 from kvorum.patterns import Stream, StreamInfo, stream_names
-from kvorum.patterns.stream.layout import prefix_of
+from kvorum.patterns.stream.layout import (
+    Position,
+    entry_key,
+    number_of,
+    numbers_of,
+    prefix_of,
+    read_state,
+)
 
 PAGE_STREAMS: Final = 50
 PAGE_ENTRIES: Final = 50
+ENTRY_CHARACTERS: Final = 2_000
 
 _LIST_SECONDS: Final = 5
 """The time between two refreshes of the list, which needs up to two reads for each stream."""
@@ -31,6 +44,14 @@ class _Row(NamedTuple):
     """The partition of a stream that programs which use the whole namespace do not find, or ""."""
     info: StreamInfo | None
     """None if the state cannot be read."""
+
+
+class _Entry(NamedTuple):
+    record: Entry[bytes]
+    position: Position
+    start: values.Beginning
+    secret: str
+    """Why the page hides a part of the value, or ""."""
 
 
 async def show_streams(request: Request) -> Response:
@@ -66,21 +87,64 @@ async def show_streams(request: Request) -> Response:
 
 
 async def show_stream(request: Request) -> Response:
-    name = _text(request, "name")
-    stream = Stream(console_of(request).kv, name, type="bytes")
+    kv, name, query = console_of(request).kv, _text(request, "name"), request.query_params
+    first, last, reveal = number_in(query, "first"), number_in(query, "last"), "reveal" in query
     # The entries are read last, so that a stream that has ended is shown with its last entry.
-    info, entries = await stream.info(), await stream.last(PAGE_ENTRIES)
-    values = [entry.value for entry in entries]
+    info = await Stream(kv, name).info()
+    numbers, records = await _read_page(kv, prefix_of(name), first, last)
+    entries = await asyncio.to_thread(lambda: [_describe(name, one, reveal) for one in records])
     return render(
         request,
         "stream.html",
         status=404 if info is None else 200,
         name=name,
         info=info,
+        numbers=numbers,
         entries=entries,
-        secret=await asyncio.to_thread(text.secret_of, name, *values),
-        reveal="reveal" in request.query_params,
-        interval=sum(map(len, values)) // _READ_BYTES_PER_SECOND,
+        shown=[entry.position.number for entry in entries],
+        entry_characters=ENTRY_CHARACTERS,
+        place={"first": first or None, "last": last or None},
+        is_live=not (first or last),
+        secret=next((entry.secret for entry in entries if entry.secret), ""),
+        reveal="1" if reveal else "",
+        interval=sum(len(record.value) for record in records) // _READ_BYTES_PER_SECOND,
+    )
+
+
+async def _read_page(
+    kv: KV, prefix: str, first: int, last: int
+) -> tuple[range, list[Entry[bytes]]]:
+    """Return the numbers of all entries, and the records of one page, the oldest first.
+
+    If the entries are large, the page keeps those next to `first` or `last`.
+    """
+    kv = kv.partition(prefix)
+    state, _, revision = await read_state(kv, prefix)
+    numbers = range(1, 1) if state is None else numbers_of(state)
+    if first:
+        wanted = range(max(first, numbers.start), numbers.stop)[:PAGE_ENTRIES]
+    else:
+        wanted = range(numbers.start, min(last + 1, numbers.stop)) if last else numbers
+        wanted = wanted[-PAGE_ENTRIES:]
+    if not wanted:
+        return numbers, []
+    page = await kv.list(
+        start=entry_key(prefix, wanted.start),
+        end=entry_key(prefix, wanted.stop),
+        limit=UpTo(PAGE_ENTRIES),
+        reverse=not first,
+        revision=revision,
+        type="bytes",
+    )
+    return numbers, sorted(page, key=lambda record: record.key)
+
+
+def _describe(name: str, record: Entry[bytes], reveal: bool) -> _Entry:
+    return _Entry(
+        record,
+        Position.of_record(record, number_of(record.key) or 0),
+        values.beginning(record.value, ENTRY_CHARACTERS),
+        "" if reveal else text.secret_of(name, record.value),
     )
 
 

@@ -15,7 +15,7 @@ from enum import StrEnum
 from typing import Final, NamedTuple, NoReturn, assert_never
 
 from kvorum import limits
-from kvorum._programs.console import text
+from kvorum._programs.console import msgpack_values, text
 from kvorum.codecs import decode_key
 from kvorum.errors import InvalidArgument
 
@@ -58,7 +58,7 @@ class Display:
     """The part of a value that one page shows."""
 
     kind: str
-    """What the value is: JSON, text, pickle or binary."""
+    """What the value is: JSON, text, msgpack, pickle or binary."""
     views: tuple[str, ...]
     view: str
     """The one of `views` that `pieces` are in."""
@@ -66,6 +66,14 @@ class Display:
     offsets: range
     """The offsets of all parts."""
     offset: int
+
+
+class Beginning(NamedTuple):
+    """The beginning of a `Display`, for a list."""
+
+    view: str
+    pieces: list[Piece]
+    is_cut: bool
 
 
 def display(value: bytes, view: str | None = None, offset: int = 0) -> Display:
@@ -76,6 +84,8 @@ def display(value: bytes, view: str | None = None, offset: int = 0) -> Display:
         kind, views = "JSON", ("json", "text", "hex")
     elif is_text(value):
         kind, views = "text", ("text", "hex")
+    elif (indented := indent_json(msgpack_values.as_json(value) or b"")) is not None:
+        kind, views = "msgpack", ("json", "hex", "text")
     else:
         kind, views = text.binary_kind(value), ("hex", "text")
     view = view if view is not None and view in views else views[0]
@@ -89,6 +99,16 @@ def display(value: bytes, view: str | None = None, offset: int = 0) -> Display:
     else:
         pieces = list(_json_pieces(indented))
     return Display(kind, views, view, pieces, offsets, offset)
+
+
+def beginning(value: bytes, characters: int) -> Beginning:
+    """Return the first characters of the default view."""
+    whole, pieces = display(value), list[Piece]()
+    for kind, content in whole.pieces:
+        pieces.append(Piece(kind, content[:characters]))
+        if (characters := characters - len(content)) < 0:
+            break
+    return Beginning(whole.view, pieces, characters < 0 or len(whole.offsets) > 1)
 
 
 def editable(value: bytes, *, as_hex: bool = False) -> tuple[str, Format]:
