@@ -34,6 +34,7 @@ def cache_settings(target: str, **options: Any) -> Iterator[None]:
 
 
 def _caches(target: str, options: dict[str, Any]) -> dict[str, Any]:
+    options = {"user_field": False} | options
     return {"default": {"BACKEND": BACKEND, "LOCATION": target, "OPTIONS": options}}
 
 

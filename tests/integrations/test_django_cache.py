@@ -278,7 +278,7 @@ def test_an_outage_does_not_prevent_new_sessions() -> None:
     cache._store._store = Mock(side_effect=Overloaded("no"))
     session = SessionStore()
     session._cache = cache
-    session["user"] = "ann"
+    session["cart"] = ["tea"]
     session.save()
     assert session.session_key
     assert SessionStore(session.session_key).load() == {}

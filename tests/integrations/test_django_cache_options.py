@@ -80,7 +80,10 @@ class Signed:
 )
 def test_a_serializer_writes_values_counters_and_sessions(serializer: Any) -> None:
     with override_settings(
-        CACHES={"default": CACHE | {"LOCATION": ["memory:"], "OPTIONS": {"serializer": serializer}}}
+        CACHES={
+            "default": CACHE
+            | {"LOCATION": ["memory:"], "OPTIONS": {"serializer": serializer, "user_field": "user"}}
+        }
     ):
         cache, browser = caches["default"], Client()
         cache.set_many({"a": {"b": ["é"]}, "count": 1})

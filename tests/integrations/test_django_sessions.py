@@ -10,6 +10,7 @@ from unittest.mock import patch
 import pytest
 from django.contrib.sessions.backends import cache
 from django.contrib.sessions.backends.base import CreateError, UpdateError
+from django.core.exceptions import ImproperlyConfigured
 from django.test import Client, override_settings
 
 from kvorum import KV, PermissionDenied, SyncKV, Unavailable
@@ -188,7 +189,15 @@ def test_the_cookie_of_a_missing_or_damaged_session_is_left_alone(value: bytes |
     "backend", [django_site.BACKEND, "django.core.cache.backends.locmem.LocMemCache"]
 )
 def test_the_engine_shares_its_sessions_with_the_engine_of_django(backend: str) -> None:
-    with override_settings(CACHES={"default": {"BACKEND": backend, "LOCATION": "memory:"}}):
+    with override_settings(
+        CACHES={
+            "default": {
+                "BACKEND": backend,
+                "LOCATION": "memory:",
+                "OPTIONS": {"user_field": "user"},
+            }
+        }
+    ):
         old = cache.SessionStore()
         old["user"] = "bob"
         old.save()
@@ -203,3 +212,18 @@ def test_the_functions_of_together_load_a_session_once(engine: type[SessionStore
     with patch.object(NamespaceBackend, "record_here", return_value=DECLINED):
         store.together(lambda: session["user"], lambda: session.setdefault("cart", 1))
     assert dict(session.items()) == {"user": "ann", "cart": 1}
+
+
+@pytest.mark.parametrize("user_field", [None, "user_id", False])
+def test_a_site_with_its_own_login_must_name_the_field(user_field: str | bool | None) -> None:
+    with django_site.cache_settings("memory:", call_timeout=30, user_field=user_field):
+        own, of_django = SessionStore(), SessionStore()
+        own["user_id"] = 7
+        of_django.update({"_auth_user_id": "7", "username": "ann"})
+        of_django.save()
+        if user_field is None:
+            with pytest.raises(ImproperlyConfigured, match='"user_field": "user_id"'):
+                own.save()
+        else:
+            own.save()
+            assert SessionStore(own.session_key)["user_id"] == 7

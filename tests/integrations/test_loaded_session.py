@@ -280,3 +280,8 @@ def test_a_poll_lacks_the_priority_of_a_renewal(begin: Begin) -> None:
     with patch.object(KV, "_commit", autospec=True, side_effect=KV._commit) as commit:
         poll.finish()
     assert [is_renewal(one.args[1]) for one in commit.call_args_list] == [False]
+
+
+def test_the_login_of_django_is_protected_beside_one_of_the_site() -> None:
+    with django_site.cache_settings("memory:", call_timeout=30, user_field="member"):
+        test_a_new_key_does_not_undo_a_logout(DjangoRequest)

@@ -147,7 +147,7 @@ def observe() -> Iterator[str]:
         KVORUM={"target": TARGET, "timeout": TIMEOUT_SECONDS},
         INSTALLED_APPS=["kvorum.integrations.django", TASKS],
         CACHES={
-            "default": cache | {"OPTIONS": options},
+            "default": cache | {"OPTIONS": options | {"user_field": "user"}},
             "evicting": cache | {"OPTIONS": options | {"max_size": "64MiB"}},
         },
         TASKS={"default": {"BACKEND": "kvorum.integrations.django.tasks.KvorumBackend"}},

@@ -57,7 +57,10 @@ class LoginFields:
     ) -> Self:
         """The given fields, and those of django.contrib.auth."""
         others = () if names is None else check_names(names)
-        return cls(["_auth_user_id", "_auth_user_hash", *others], user or "_auth_user_id", dump)
+        logins = cls(["_auth_user_id", "_auth_user_hash", *others], user or "_auth_user_id", dump)
+        if logins.user != "_auth_user_id":  # Such a site can also use Django's admin.
+            logins._users += ("_auth_user_id",)
+        return logins
 
     def check_user(self, data: Data) -> None:
         """Refuse an object without an ID, because a new user would look like a changed profile."""

@@ -34,11 +34,13 @@ try:
     from django.conf import settings
     from django.contrib.sessions.backends import cache
     from django.contrib.sessions.backends.base import VALID_KEY_CHARS, UpdateError
+    from django.core.exceptions import ImproperlyConfigured
     from django.utils.crypto import get_random_string
 except ImportError as error:
     raise missing("django", error) from error
 
 _OUTAGE: Final = Outage("sessions")
+_USUAL_USER_FIELDS: Final = ("user", "user_id", "userId", "username")
 
 
 class _Move(NamedTuple):
@@ -124,7 +126,7 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
         if self._is_unread():
             return  # The store may be available again, and has the real data.
         if self._is_ours:
-            self._logins.check_user(data)
+            self._check_user(data)
         may_drop = self._ignores_errors and not (must_create or self._is_login)
         with _OUTAGE if may_drop else nullcontext():
             if must_create or self._session_key is None or not self._is_ours:
@@ -170,6 +172,19 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
     aload = in_thread("load")
     asave = in_thread("save")
     acreate = in_thread("create")
+
+    def _check_user(self, data: Data) -> None:
+        """Refuse what looks like a login of the site's own, because nothing would protect it."""
+        self._logins.check_user(data)
+        if self._cache._knows_the_user or self._logins.has_user(data):  # noqa: SLF001 - only for this engine
+            return
+        for name in _USUAL_USER_FIELDS:
+            if data.get(name):
+                raise ImproperlyConfigured(
+                    f"these sessions need the field that holds the user: if {name!r} logs a user"
+                    f' in, add "user_field": "{name}" to the OPTIONS of the sessions\' cache. If'
+                    ' only django.contrib.auth does, add "user_field": False'
+                )
 
     def _get_new_session_key(self) -> str:
         """Return a random key without checking that it is free. `create` retries if it is not."""
