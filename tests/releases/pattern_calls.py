@@ -280,6 +280,13 @@ define(
     lambda queue, p, k, n: [(s := queue.statistics()).waiting, s.delayed, s.running, s.dead],
 )
 
+define(
+    "Stream",
+    lambda p: lambda k: patterns.Stream(p.kv, f"{p.name}:{k}", max_length=4),
+    lambda stream, p, k, n: nothing(stream(k).append({"number": n})),
+    lambda stream, p, k, n: [entry.value for entry in stream(k).last(n + 1)],
+    lambda stream, p, k, n: nothing(stream(k).delete()) if n == 0 else None,
+)
 CALLS["chunked"] += [
     lambda p, k, n: nothing(patterns.chunked.put(p.kv, f"{p.name}:{k}", b"%d" % n * 400_000 * n)),
     lambda p, k, n: (data := patterns.chunked.get(p.kv, f"{p.name}:{k}")) and [len(data), data[-1]],

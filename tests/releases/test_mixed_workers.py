@@ -109,30 +109,3 @@ def test_a_changed_key_prefix_is_found(old: Worker, new: Worker) -> None:
 
 def test_every_pattern_of_the_previous_release_has_calls(old: Worker) -> None:
     assert not (PATTERNS - CALLS.keys()) & set(old.value("dir(patterns)"))
-
-
-@pytest.mark.skipif(PREVIOUS != "0.13.0", reason="later releases have groups")
-def test_an_old_worker_leaves_the_jobs_of_groups_alone(old: Worker, new: Worker) -> None:
-    for one in old, new:
-        one.run("q, done = kvorum.patterns.sync.Queue(kv, 'grouped'), []")
-    work = "q.run(handle, until_empty=True, max_attempts=1, stop=threading.Event())"
-    for one in old, new:
-        one.run("import threading\ndef handle(job): done.append(job.value); 1 / job.value")
-    new.run("ids = [q.put(n, group='g', key=n) for n in range(4)]; q.put(9)")
-    new.run("for job in q.consume(max_attempts=1):\n with job: 1 / (job.value - 9)\n break")
-    new.run("for job in q.consume(max_attempts=1):\n with job: 1 / job.value\n break")
-    new.run("q.pause('g'); " + work + "; q.resume('g'); next(q.consume(lease=0.05))")
-    dead, abandoned, behind, _ = new.value("ids")
-    for call in (
-        f"retry({dead!r})",
-        f"cancel({behind!r})",
-        "cancel(key=3)",
-        f"delete({abandoned!r})",
-    ):
-        old.run(f"q.{call}", "DecodeError")
-    assert old.value("q.put(2, key=2), q.retry_dead().retried") == (behind, 1)
-    old.run(work)
-    assert old.value("done") == [9]
-    new.run("import time\nwhile q.statistics().running: time.sleep(0.01)")
-    new.run(work.replace("max_attempts=1", "max_attempts=2"))
-    assert new.value("done, [job.id for job in q.dead()]") == ([1, 2, 3], [dead])

@@ -23,8 +23,9 @@ PREVIOUS = re.findall(r"(?m)^## (\S+)", (history.ROOT / "CHANGELOG.md").read_tex
 new release thus still tests the upgrade to it."""
 
 _NAMES = {"chunked": "chunked", "flags": "FeatureFlags", "sessions": "SessionStore"}
+_INTEGRATIONS = ("celery", "channels", "django_tasks")
 PATTERNS = {
-    _NAMES.get(kind, kind.title().replace("_", "")) for kind in KINDS if kind != "django_tasks"
+    _NAMES.get(kind, kind.title().replace("_", "")) for kind in KINDS if kind not in _INTEGRATIONS
 }
 """The classes and modules of `kvorum.patterns` that store keys."""
 
