@@ -87,6 +87,7 @@ async def test_readers_that_are_cancelled_and_time_out_get_each_entry_once(
 
 @pytest.mark.slow
 @pytest.mark.skipif(not hasattr(signal, "setitimer"), reason="needs timers with signals")
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")  # A signal can come before.
 def test_the_exception_of_a_signal_handler_loses_no_entry() -> None:
     class Interrupted(Exception):
         pass
@@ -122,6 +123,7 @@ def test_the_exception_of_a_signal_handler_loses_no_entry() -> None:
     finally:
         signal.setitimer(signal.ITIMER_PROF, 0)
         signal.signal(signal.SIGPROF, earlier)
+        gc.collect()  # Otherwise, a later test would get those warnings.
     assert [entry.value for entry in found] == [*range(3000)]
     assert interruptions
 
