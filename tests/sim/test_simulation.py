@@ -23,7 +23,9 @@ SEEDS = range(68)
 BATCH = 4
 WITH_WRITERS = 45
 """A seed in which the writes of programs overlap."""
-NAMESPACES = [seed for seed in range(210) if Plan(seed, EVENTS).has_namespaces]
+DROPPING = (344, 434)
+"""Only about every fifth run drops a namespace, so the first seeds alone test this too rarely."""
+NAMESPACES = [seed for seed in (*range(210), *DROPPING) if Plan(seed, EVENTS).has_namespaces]
 
 outcomes: dict[int, Outcome] = {}
 """The outcomes of all runs, for tests that examine them together."""
