@@ -119,7 +119,7 @@ test-release: PROGRAMS = $(or $(KUBERNETES_PROGRAMS),$(VENV)/kubernetes/bin)
 test-release: $(call with,test-all)  ## Run the long checks that continuous integration leaves to a release
 	@$(MAKE) --silent $(PROGRAMS)
 	KUBERNETES_PROGRAMS=$(abspath $(PROGRAMS)) $(BIN)/python -m pytest $(PYTEST_OPTIONS) $(RELEASE_TESTS)
-	.ci/run slow-failures slow-operations newcomer
+	.ci/run slow-node slow-deploy slow-failures slow-operations newcomer
 	$(MAKE) test-lowest
 	$(MAKE) test-wheels
 	$(MAKE) test-windows
