@@ -147,7 +147,8 @@ def test_macos_starts_programs_while_connected(macos: Machine, three_nodes: Loca
 IMPORT_ALL = """
 import importlib, pkgutil, kvorum
 for module in pkgutil.walk_packages(kvorum.__path__, "kvorum."):
-    if not module.name.endswith("__main__"):
+    # Celery's own dependency billiard cannot be imported in this imitation of Windows.
+    if not module.name.endswith("__main__") and ".celery" not in module.name:
         importlib.import_module(module.name)
         print(module.name)
 """
