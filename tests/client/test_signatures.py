@@ -10,7 +10,8 @@ import kvorum
 def public_modules(package):
     yield package
     for _, name, _ in pkgutil.iter_modules(getattr(package, "__path__", ())):
-        if not name.startswith("_") and name != "django":  # Its modules need settings.
+        # The modules of Django need settings, and `make test` does not install Celery.
+        if not name.startswith("_") and name not in ("django", "celery"):
             yield from public_modules(import_module(f"{package.__name__}.{name}"))
 
 
