@@ -225,7 +225,9 @@ async def test_calls_on_a_silent_stream_time_out_and_open_the_circuit_breaker(
     answering = asyncio.Event()
     answering.set()
     attempt = f"{ADD}.then(() => 'done', (error) => error.mayBeApplied ? 'sent' : error.reason)"
-    burst = f"Promise.all(Array.from({{length: 100}}, () => {attempt}))"
+    # The calls that have to wait begin later, so that the breaker opens before their own deadline.
+    later = f"new Promise((resolve) => setTimeout(resolve, 1000)).then(() => {attempt})"
+    burst = f"Promise.all(Array.from({{length: 100}}, (_, n) => n < 64 ? {attempt} : {later}))"
     options = {"timeoutMs": 5000, "circuitBreaker": True}
     async with behind_proxy(example, node, answering.wait, **options) as ts:
         answering.clear()
