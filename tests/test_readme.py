@@ -60,7 +60,6 @@ WITHOUT_PROGRAMS = {
     *("docs/glossary.md", "docs/faq.md", "docs/changelog.md", "docs/writing-a-client.md"),
     "docs/overlapping-requests.md",  # a rule, whose examples are in the pages of the frameworks
     "docs/jobs-over-http.md",  # tests/e2e/web/test_job_routes.py runs its route
-    *("docs/celery.md", "docs/replace-redis.md"),  # settings
     "docs/node-js.md",  # tests/typescript runs its code
     "docs/django.md",  # tests/e2e/local/test_install.py runs its files
     *(page for page in PAGES if page.startswith(("docs/operations/", "docs/reference/"))),
