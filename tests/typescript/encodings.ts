@@ -8,6 +8,7 @@ import { storedTag } from "../patterns/cache/cache.js";
 import { indexValue } from "../patterns/collection/collection.js";
 import { evaluate } from "../patterns/flags/flags.js";
 import { keysOf, tokenOf } from "../patterns/sessions.js";
+import { StreamKeys } from "../patterns/stream/keys.js";
 
 const vectors = JSON.parse(readFileSync(process.argv[2], "utf8"), (_, value) =>
   value?.integer ? BigInt(value.integer) : value?.time ? new Date(value.time) : value,
@@ -32,6 +33,9 @@ for (const { value, hex } of vectors.index_values) {
 for (const { random_hex, token, life_key } of vectors.sessions) {
   assert.equal(tokenOf(Buffer.from(random_hex, "hex")), token);
   assert.equal(keysOf("session", token).life.toString(), life_key);
+}
+for (const { name, prefix } of vectors.streams) {
+  assert.equal(new StreamKeys(name).prefix.toString(), prefix);
 }
 for (const { flag, user, attributes, ...expected } of vectors.decisions) {
   const {

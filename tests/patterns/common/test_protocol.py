@@ -30,6 +30,7 @@ from kvorum.patterns import (
     Queue,
     RateLimiter,
     SessionStore,
+    Stream,
     Unique,
 )
 from kvorumpb.v1.command_pb2 import Transaction, TransactionResult
@@ -65,6 +66,14 @@ async def test_each_pattern_escapes_text(memory: KV) -> None:
         assert len(await memory.list(index="session.user", value=f"{escaped}:{session.id}")) == 1
         async with Lock(memory, text):
             assert len(await memory.list(f"lock:{escaped}:")) == 1
+
+
+async def test_the_keys_of_a_stream(memory: KV) -> None:
+    for vector in VECTORS["streams"]:
+        await Stream(memory, vector["name"]).append("hello")
+        stored = await memory.list(vector["prefix"])
+        endings = [entry.key.removeprefix(vector["prefix"]) for entry in stored]
+        assert endings == ["0000000000000000001", "state"]
 
 
 async def test_text_that_does_not_fit_is_hashed(memory: KV) -> None:
