@@ -1,4 +1,4 @@
-// Runs the stores for other libraries. test_express.py writes the file of the one in the manual.
+// Runs the stores for other libraries. test_express.py copies the one in examples/typescript.
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { after, test } from "node:test";

@@ -3,7 +3,6 @@
 import asyncio
 import json
 import os
-import re
 import shutil
 import subprocess
 from collections.abc import AsyncIterator
@@ -20,7 +19,7 @@ from tests.support.node.secured import SecuredNode
 from tests.support.sources import ROOT
 from tests.support.typescript import both
 from tests.support.typescript_calls import COUNTING
-from tests.support.typescript_manual import REFERENCE, SHOP
+from tests.support.typescript_manual import SHOP
 from tests.support.web.browser import chromium
 from tests.support.web.consoles import console_of
 from tests.support.web.overlapping import (
@@ -168,8 +167,7 @@ async def test_a_touch_is_one_rpc_with_partitions(example: Path, node: SecuredNo
 
 
 async def test_the_stores_for_other_libraries(node: SecuredNode, site: Path) -> None:
-    for name, code in re.findall(r"```javascript\n// (\S+-store.mjs)\n(.*?)```", REFERENCE, re.S):
-        (site / name).write_text(code)
+    shutil.copy(ROOT / "examples/typescript/keyv-store.mjs", site)
     shutil.copy(ROOT / "tests/typescript/recipes.js", site)
     ended = await run(
         site,
