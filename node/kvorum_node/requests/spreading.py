@@ -2,7 +2,8 @@
 
 Each message costs a node much more than a call in it. A follower answers the reads of its clients,
 and forwards their writes in batches, so the leader gets far fewer messages. The price is a further
-round trip. It does not help a few sessions, or sessions whose calls already share messages.
+round trip. It does not help a few sessions, or sessions whose calls already share messages. A
+session that pauses for longer than advice lasts would only open connections that it hardly uses.
 
 The leader compares its load (load.py) with that of its followers, and adjusts the *share* of the
 sessions that it sends away. The share rises quickly, and falls slowly, because the load only
@@ -18,6 +19,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
+from kvorum._transport.cluster.advice import ADVICE_SECONDS
 from kvorum_node.group.members import Members
 from kvorum_node.load import BUSY_LOAD, CALM_LOAD
 from kvorum_node.raft.core import Raft
@@ -85,14 +87,14 @@ class Spreader:
         """Take note of a message. Returns the address to name to its client, or nothing."""
         if not client.may_get_advice(now):
             return ""
-        client.seen_at = now
+        is_steady, client.seen_at = now < client.seen_at + ADVICE_SECONDS, now
         if not isinstance(self._raft.role, Leader):
             return self._renewal()
         if client.turn is None:
             client.turn, self._turns = self._turns, self._turns + 1
         self._active.add(client)
         self._adjust(now)
-        if client.turn * _GOLDEN_RATIO % 1 >= self._share:
+        if not is_steady or client.turn * _GOLDEN_RATIO % 1 >= self._share:
             return ""
         return self._followers[client.turn % len(self._followers)]
 

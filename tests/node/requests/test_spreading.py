@@ -76,7 +76,16 @@ def test_after_a_long_absence_only_a_calm_leader_takes_all_sessions_back(
     sessions.call(1.0, 0.25)
     sessions.stay_away(60)
     host.raft.propose(b"forwarded")
-    assert sessions.call(leader, 1.0, seconds=1)["n1"] in returned
+    sessions.call(leader, 1.0, seconds=1)
+    assert sessions.call(leader, leader, seconds=1)["n1"] in returned
+
+
+def test_sessions_that_pause_for_longer_than_advice_lasts_stay(host: Host) -> None:
+    sessions = Sessions(host)
+    assert sessions.call(1.0, 0.25) == {"n2": 30, "n3": 30}
+    sessions.stay_away(1)
+    assert sessions.call(1.0, 0.25, seconds=1) == {"n1": 60}
+    assert sessions.call(1.0, 0.25, seconds=1) == {"n2": 30, "n3": 30}
 
 
 def test_a_healthy_follower_keeps_its_clients_while_the_leader_is_busy(host: Host) -> None:
