@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from collections.abc import AsyncIterator
+from copy import copy
 from typing import Any, Final
 
 import grpc
@@ -27,6 +28,9 @@ SERVICE = "kvorumpb.v1.KV"
 INVITED_SESSIONS = 8
 """Only so many sessions get `Leadership.invites_watches`. The watches of further clients spread
 over all nodes, because the leader alone would have to send each change to all of them."""
+PAUSE_MS_FOR_EACH_SESSION = 30
+MAX_PAUSE_MS = 15_000
+"""`Leadership.pause_ms` lets about 30 idle clients a second connect to the next leader."""
 
 logger = logging.getLogger("kvorum.node")
 
@@ -52,6 +56,12 @@ class KvService:
     async def close(self) -> None:
         await self._forwarder.close()
 
+    def _welcome(self) -> Leadership:
+        """Return the fields for a new session that depend on the number of other sessions."""
+        crowd = self._open_sessions - INVITED_SESSIONS
+        pause_ms = min(max(0, crowd) * PAUSE_MS_FOR_EACH_SESSION, MAX_PAUSE_MS)
+        return Leadership(invites_watches=crowd < 0, pause_ms=pause_ms)
+
     async def _session(self, messages: AsyncIterator[bytes], context: Context) -> None:
         del messages  # This iterator would keep the last message in memory.
         group = await group_of_stream(self._node, "KV/Session", context)
@@ -68,10 +78,10 @@ class KvService:
             samples=self.samples,
             shows_life=WANTS_SIGNS_OF_LIFE in metadata.items(),
         )
-        is_invited = self._open_sessions < INVITED_SESSIONS
+        welcome = self._welcome()
 
         def announce() -> None:
-            leadership = Leadership(invites_watches=is_invited)
+            leadership = copy(welcome)
             try:
                 leadership.MergeFrom(self._node.announcer.leadership(group, caller))
                 session.announce(leadership)

@@ -3,7 +3,9 @@
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
 from contextvars import ContextVar
+from pathlib import Path
 
 import pytest
 
@@ -15,6 +17,7 @@ from kvorum._transport.cluster.leader_search import LeaderSearch
 from tests.support.client.backends import backend_of, leader_session, sessions_of
 from tests.support.client.fake_server import FakeNode, Nodes, not_leader, target_of
 from tests.support.eventually import eventually
+from tests.support.node.returning import returning_node
 from tests.support.programs import run_program
 
 type Attempts = Counter[str]
@@ -107,6 +110,95 @@ async def test_a_waiting_call_does_not_keep_dialling_a_dead_leader(
     await eventually(lambda: attempts[n1.address] > before)  # An election is a reason to dial.
     n2.lead(term=4)
     await writing
+
+
+async def ask_for_pause(kv: KV, leader: FakeNode, seconds: float) -> None:
+    leader.pause_ms = int(seconds * 1000)
+    leader.lead(term=2)
+    await eventually(lambda: leader_session(kv).leadership.pause_ms)
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+async def test_in_a_crowd_only_a_call_makes_a_store_connect_at_once(
+    nodes: Nodes, idle: KV, attempts: Attempts, is_killed: bool
+) -> None:
+    n1, n2, n3 = nodes
+    await ask_for_pause(idle, n1, 3600)
+    n2.lead(term=3)
+    n3.follow(n2, term=3)
+    if is_killed:
+        await n1.stop()
+    else:
+        n1.follow(n2, term=3)
+    await eventually(lambda: leader_session(idle) is None)
+    await asyncio.sleep(0.2)
+    assert not attempts
+    await idle.put("a", 2)
+    assert len(n2.calls) == attempts[n2.address] == 1
+
+
+async def test_an_idle_store_finds_the_next_leader_after_its_pause(nodes: Nodes, idle: KV) -> None:
+    n1, n2, n3 = nodes
+    await ask_for_pause(idle, n1, 0.2)
+    n2.lead(term=3)
+    n3.follow(n2, term=3)
+    await n1.stop()
+    await until_led_by(idle, n2)
+
+
+async def test_in_a_crowd_a_waiting_call_asks_one_follower(
+    nodes: Nodes, idle: KV, attempts: Attempts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    n1, n2, n3 = nodes
+    monkeypatch.setattr(leader_search, "MAX_CALL_PAUSE_SECONDS", 3600.0)
+    monkeypatch.setattr(LeaderSearch, "pace_seconds", known_node.PACE_SECONDS)
+    await ask_for_pause(idle, n1, 3600)
+    for node in (n2, n3):
+        node.follow(n1, term=2)
+    await n1.stop()
+    await eventually(lambda: leader_session(idle) is None)
+    writing = asyncio.create_task(idle.put("a", 2))
+    await eventually(lambda: attempts[n1.address] and (n2.open_streams or n3.open_streams))
+    await asyncio.wait([writing], timeout=0.7)
+    asked = n2 if n2.open_streams else n3
+    assert attempts == {n1.address: 1, asked.address: 1}
+    asked.lead(term=3)
+    await writing
+
+
+@pytest.mark.parametrize("problem", ["frozen", "cut off", "stopped"])
+async def test_in_a_crowd_a_useless_follower_does_not_hide_the_next_leader(
+    nodes: Nodes, idle: KV, problem: str
+) -> None:
+    n1, n2, n3 = nodes
+    await ask_for_pause(idle, n1, 0.3)
+    for node in (n2, n3):
+        node.follow(None, term=3)
+        node.greeting = problem != "frozen"
+    await n1.stop()
+    writing = asyncio.create_task(idle.put("a", 2))
+    await eventually(lambda: n2.open_streams or n3.open_streams)
+    asked, other = (n2, n3) if n2.open_streams else (n3, n2)
+    other.greeting = True
+    other.lead(term=4)
+    if problem == "stopped":
+        await asked.stop()
+    await writing
+    assert len(other.calls) == 1
+
+
+async def test_a_node_asks_for_a_longer_pause_with_each_further_session(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvorum_node.services.kv.INVITED_SESSIONS", 1)
+    monkeypatch.setattr("kvorum_node.services.kv.MAX_PAUSE_MS", 70)
+    pauses = []
+    async with returning_node(tmp_path) as node, AsyncExitStack() as stack:
+        for _ in range(5):
+            kv = await stack.enter_async_context(kvorum.open(node.address, timeout=60))
+            await kv.get("a")
+            pauses.append(leader_session(kv).leadership.pause_ms)
+    assert pauses == [0, 0, 30, 60, 70]
 
 
 async def test_the_stream_that_a_call_opens_does_not_keep_its_context(

@@ -116,6 +116,8 @@ class FakeNode:
         self.reading = asyncio.Event()
         """While it is cleared, the node reads no further messages."""
         self.reading.set()
+        self.pause_ms = 0
+        """The pause that the node asks for after the next `lead` or `follow`."""
         self.greeting = True
         """If false, the node sends no message about the leader on a new stream."""
         self.shows_life = True
@@ -180,6 +182,7 @@ class FakeNode:
         self._leadership = Leadership(
             term=term, members=[node.address for node in members], cluster_id=self.cluster_id
         )
+        self._leadership.pause_ms = self.pause_ms
         if leader is not None:
             self._leadership.leader = leader.name
             self._leadership.address = address or leader.address

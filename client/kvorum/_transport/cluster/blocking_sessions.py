@@ -62,7 +62,8 @@ START_SECONDS: Final = 0.05
 """A session is opened only for a call that comes this long after the turn of the event loop. A
 script or a rare request has ended by then, and would not make up for another connection."""
 REOPEN_SECONDS: Final = 1.0
-"""The pause after the end of a session. A new leader first has to accept the other connections."""
+"""The pause after the end of a session, in addition to the one that the leader has asked for. A new
+leader first has to accept the other connections."""
 IDLE_SECONDS: Final = 300.0
 """A session ends after this time without a call. It is long, because a new connection costs as
 much as about ten calls save."""
@@ -210,7 +211,7 @@ class BlockingSessions:
     def _pause(self, *, has_served: bool) -> None:
         longer = min(_PAUSE_FACTOR * self._pause_seconds, IDLE_SECONDS)
         self._pause_seconds = START_SECONDS if has_served else longer
-        seconds = jitter(max(self._pause_seconds, REOPEN_SECONDS))
+        seconds = jitter(max(self._pause_seconds, REOPEN_SECONDS + self._search.pause_seconds))
         self._opens_at = max(self._opens_at, monotonic() + seconds)
 
     def _supervise(self) -> float:
@@ -249,7 +250,7 @@ class BlockingSessions:
             silence = now - session.active_at
             if silence > self._patience_seconds(way, session):
                 self._on_overdue(way, session, silence)
-            next_at = max(session.active_at + PATIENCE_SECONDS, now + PACE_SECONDS)
+            next_at = max(session.active_at + PATIENCE_SECONDS, now + self._search.pace_seconds)
             return min(session.deadline, next_at)
         return now + PACE_SECONDS
 

@@ -1186,6 +1186,7 @@ class Leadership(_message.Message):
     GROUP_FIELD_NUMBER: _builtins.int
     DIRECTORIES_FIELD_NUMBER: _builtins.int
     INVITES_WATCHES_FIELD_NUMBER: _builtins.int
+    PAUSE_MS_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """Increases with every election. Of two different answers, the one with the higher term is
     newer.
@@ -1209,6 +1210,11 @@ class Leadership(_message.Message):
     invites_watches: _builtins.bool
     """The node had few other sessions when this one began. While it is the leader, the client should
     begin its watches there, because a follower learns of each commit one message later.
+    """
+    pause_ms: _builtins.int
+    """Grows with the number of sessions that the node had when this one began. All clients lose a
+    leader at the same moment, and their new connections can overload the nodes. A client of this
+    leader should therefore wait about so long before it opens a stream that no call needs.
     """
     @_builtins.property
     def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -1236,10 +1242,11 @@ class Leadership(_message.Message):
         group: _builtins.int = ...,
         directories: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         invites_watches: _builtins.bool = ...,
+        pause_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "cluster_id", b"cluster_id", "directories", b"directories", "group", b"group", "invites_watches", b"invites_watches", "leader", b"leader", "members", b"members", "read_from", b"read_from", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "cluster_id", b"cluster_id", "directories", b"directories", "group", b"group", "invites_watches", b"invites_watches", "leader", b"leader", "members", b"members", "pause_ms", b"pause_ms", "read_from", b"read_from", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
