@@ -48,7 +48,7 @@ async def draw(cluster: LocalCluster) -> None:
     ):
         await admin.enable()
         browser = await playwright.chromium.launch(
-            executable_path=shutil.which("chromium"),
+            executable_path=shutil.which("chromium-headless-shell") or shutil.which("chromium"),
             args=["--no-sandbox"] if os.geteuid() == 0 else [],
         )
         page = await browser.new_page(viewport={"width": 1100, "height": 650})

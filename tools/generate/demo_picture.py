@@ -16,6 +16,8 @@ from rich.console import Console
 from rich.terminal_theme import MONOKAI
 from rich.text import Text
 
+import kvorum
+
 ROOT: Final = Path(__file__).resolve().parents[2]
 PICTURE: Final = ROOT / "docs/demo.svg"
 
@@ -54,9 +56,8 @@ def draw(output: str) -> str:
     width = max(line.cell_len for line in text.split())
     console = Console(file=io.StringIO(), record=True, width=width)
     console.print(text)
-    picture = console.export_svg(
-        title="make demo", theme=MONOKAI, code_format=TEMPLATE, unique_id="demo"
-    )
+    title = f"make demo: kvorum {kvorum.__version__} on {os.process_cpu_count()} cores"
+    picture = console.export_svg(title=title, theme=MONOKAI, code_format=TEMPLATE, unique_id="demo")
     # The template defines no clip paths, because no line is wider than the picture.
     return re.sub(r' clip-path="[^"]*"', "", picture)
 
