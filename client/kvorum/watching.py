@@ -8,14 +8,14 @@ import math
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
 from typing import Any, Final, Literal, Self, cast
 
 from kvorum._base.threads.clean_up import clean_up
 from kvorum._transport.backend import Feed
-from kvorum.codecs import BYTES, Codec, decode_entry, decode_key
+from kvorum.codecs import Codec, decode_entry, decode_key
 from kvorum.entry import Entry, instant
 from kvorum.errors import InvalidArgument, KvorumError
 from kvorum.limits import KIB, MAX_INTEGER
@@ -297,9 +297,7 @@ class Watch[T]:
         )
 
     def _entry(self, record: Record) -> Entry[T]:
-        if self._keys_only:
-            return replace(decode_entry(record, BYTES), value=cast("T", None))
-        return decode_entry(record, self._codec)
+        return decode_entry(record, self._codec, keys_only=self._keys_only)
 
 
 def _check_wait(timeout: object) -> None:

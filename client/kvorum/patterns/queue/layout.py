@@ -336,7 +336,7 @@ class QueueKeys:
 
     def apply(self, changes: Changes[None], free: dict[str, JobPlace]) -> None:
         """Add the places that have become free at a revision, and remove those that were taken."""
-        taken = []
+        freed, taken = dict[str, tuple[str, str]](), list[str]()
         for change in changes:
             prefix = self.groups if change.key.startswith(self.groups) else self.prefix
             record, _, text = change.key.removeprefix(prefix).partition(":")
@@ -346,8 +346,11 @@ class QueueKeys:
                 if change.kind == "put":
                     _logger.warning("%s", damaged(change.key))
             elif (record == "place") == (change.kind == "put"):
-                free[text] = JobPlace.of_key(change.key, f"{prefix}{record}:")
+                freed[text] = change.key, f"{prefix}{record}:"
             else:
                 taken.append(text)
         for text in taken:
             free.pop(text, None)
+            freed.pop(text, None)
+        for text, (key, prefix) in freed.items():
+            free[text] = JobPlace.of_key(key, prefix)
