@@ -24,8 +24,10 @@ def test_each_pool_runs_workflows(pool: str, three_nodes: LocalCluster, tmp_path
         adds = group(site.add.s(n, n) for n in range(5))
         assert chord(adds, site.total.s() | site.add.s(1)).delay().get(WAIT_SECONDS) == 21
         assert site.retried.delay().get(WAIT_SECONDS) == 2
+        failing = chord([site.divide.s(1, 0), site.add.s(1, 1)], site.total.s()).delay()
         with pytest.raises(ZeroDivisionError):
-            chord([site.divide.s(1, 0), site.add.s(1, 1)], site.total.s()).delay().get(WAIT_SECONDS)
+            failing.get(WAIT_SECONDS)
+        wait_for(failing.ready)  # `get` has not waited for the other task of the header.
         with pytest.raises(TaskRevokedError):
             revoked.get(WAIT_SECONDS)
         inspect = site.app.control.inspect(["w@test"], timeout=WAIT_SECONDS)
