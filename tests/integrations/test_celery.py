@@ -24,10 +24,12 @@ import kvorum
 from kvorum import SyncKV
 from kvorum._programs.admin.access import AccessAdmin
 from kvorum._programs.local_cluster.processes import free_ports
+from kvorum.integrations.celery import waiting
 from kvorum.integrations.shared_store import close_shared_stores, shared_store
 from kvorum.patterns.permissions import prefixes
 from kvorum.patterns.sync import Queue
 from kvorum.testing import advance
+from kvorum.watching import Watch
 from tests.integrations import celery_tasks, django_site
 from tests.support.client.round_trips import counting
 from tests.support.node.secured import secured_node
@@ -283,6 +285,28 @@ def test_get_does_not_poll_and_reports_progress(app: Celery, store: SyncKV) -> N
         app.AsyncResult("other").get(timeout=0.01)
 
 
+@pytest.mark.parametrize("kept_seconds", [0, 3600])
+def test_the_watch_of_a_result_ends_later(app: Celery, store: SyncKV, kept_seconds: int) -> None:
+    """Without any watch, the next `get` would have to open a new stream."""
+    backend = app.backend
+
+    def finish_when_watched() -> None:
+        if begin.called:
+            backend.mark_as_done("task", 1)
+
+    with (
+        patch.object(waiting, "_KEPT_SECONDS", kept_seconds),
+        patch.object(Watch, "begin", autospec=True, side_effect=Watch.begin) as begin,
+        patch.object(Watch, "close", autospec=True, side_effect=Watch.close) as close,
+    ):
+        assert app.AsyncResult("task").get(interval=0.005, on_interval=finish_when_watched) == 1
+        if kept_seconds:
+            store.run(_same)
+            assert not close.called
+        else:
+            wait_for(lambda: close.called)
+
+
 def test_a_group_with_more_results_than_watches(app: Celery) -> None:
     group = app.GroupResult("g", [app.AsyncResult(f"t{number}") for number in range(300)])
     group.save()
@@ -317,6 +341,23 @@ def test_a_chord_counts_a_repeated_task_once_and_outlives_its_ttl(store: SyncKV)
         assert receive(connection, KombuQueue("celery"), 1)[0].payload[0] == [[0, 1, 2]]
     assert [entry.key.rpartition(":")[2] for entry in store.list("celery:chord:")] == ["done"]
     assert not store.list("stream:")
+
+
+def test_one_write_stores_and_counts_a_task_of_a_chord(app: Celery, store: SyncKV) -> None:
+    values = [0, 1, "x" * 17_000_000, 3]
+    with app.connection() as connection:
+        _, messages = header_of(app, connection, 4)
+        ids = [message.headers["id"] for message in messages]
+        wait_for(lambda: not store.list("queue:celery.celery:job:"))
+        with counting(store.run(_same)) as trips:
+            finish(app, messages[0], values[0])
+        assert trips.count == 1
+        app.backend.mark_as_started(ids[1])
+        for number in (1, 2, 3):
+            finish(app, messages[number], values[number])
+        finish(app, messages[0], "again", redelivered=True)
+        assert receive(connection, KombuQueue("celery"), 1)[0].payload[0] == [values]
+    assert [app.AsyncResult(one).result for one in ids] == values
 
 
 def test_the_last_task_sends_the_body_when_it_runs_again(app: Celery, store: SyncKV) -> None:

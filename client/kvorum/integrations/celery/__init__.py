@@ -14,7 +14,8 @@ The modules:
     jobs.py         takes the jobs of task queues
     listeners.py    receives broadcasts, replies and events
     revocations.py  remembers revoked tasks for workers that start later
-    backend.py      `Backend`: stores results
+    backend.py      `Backend`: the results of tasks, groups and chords
+    results.py      writes the state of a task
     waiting.py      waits for results
     chords.py       counts the finished tasks of a chord
 """

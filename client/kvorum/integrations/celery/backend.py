@@ -16,10 +16,12 @@ from celery.exceptions import TimeoutError as ResultTimeout
 from celery.result import GroupResult, ResultSet, allow_join_result, result_from_tuple
 from kombu.utils.encoding import ensure_bytes
 
+from kvorum import limits
 from kvorum.integrations import STORE_IS_AWAY
 from kvorum.integrations.celery.chords import Chord
+from kvorum.integrations.celery.results import NewResult, state_of
 from kvorum.integrations.celery.settings import SCHEME, Settings, call_timeout
-from kvorum.integrations.celery.waiting import Updates, state_of
+from kvorum.integrations.celery.waiting import Updates
 from kvorum.patterns.sync import batch_get
 
 type Meta = dict[str, Any]
@@ -80,19 +82,16 @@ class Backend(BaseBackend):  # type: ignore[misc]  # Celery has no types
         request: Any = None,
         **_: Any,
     ) -> Any:
-        """A success is final, so a task that runs again cannot replace it."""
+        self._new_result(task_id, result, state, traceback, request).write(self._settings.store)
+        return result
+
+    def _new_result(
+        self, task_id: str, result: Any, state: str, traceback: str | None, request: Any
+    ) -> NewResult:
         meta = self._get_result_meta(result, state, traceback, request)
         data = ensure_bytes(self.encode({**meta, "task_id": str(task_id)}))
-        key, ttl = self._key(task_id), self._ttl("failure" if state == states.FAILURE else None)
-        revision = 0
-        while True:
-            storing = self._settings.store.atomic().check(key, revision=revision)
-            storing.put(key, data, metadata=state.encode(), ttl=ttl, type="bytes")
-            outcome = storing.otherwise().get(key, type="bytes").commit(timeout=call_timeout())
-            stored = outcome.results[0]
-            if outcome.succeeded or (stored and state_of(stored) == states.SUCCESS):
-                return result
-            revision = stored.revision if stored else 0
+        ttl = self._ttl("failure" if state == states.FAILURE else None)
+        return NewResult(self._key(task_id), data, state, ttl)
 
     def _get_task_meta_for(self, task_id: str) -> Meta:
         if (watched := _watched.get()) and (meta := watched.get(task_id)):
@@ -238,14 +237,37 @@ class Backend(BaseBackend):  # type: ignore[misc]  # Celery has no types
     def add_to_chord(self, chord_id: str, result: Any) -> None:
         self._chord(chord_id).add_task()
 
-    def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
-        if not (request.id and request.group):
+    def mark_as_done(
+        self,
+        task_id: str,
+        result: Any,
+        request: Any = None,
+        store_result: bool = True,
+        state: str = states.SUCCESS,
+    ) -> None:
+        """One write stores the result of a task in a chord, and counts the task."""
+        if not (store_result and _is_in_chord(request)) or request.ignore_result:
+            super().mark_as_done(task_id, result, request, store_result, state)
             return
+        new = self._new_result(task_id, self.encode_result(result, state), state, None, request)
+        if len(new.data) <= limits.MIB:
+            self._count(request, state, result, new)
+        else:  # Two copies could be too large for a transaction.
+            new.write(self._settings.store)
+            self._count(request, state, result)
+
+    def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
+        if request.id and request.group:
+            self._count(request, state, result)
+
+    def _count(self, request: Any, state: str, result: Any, new: NewResult | None = None) -> None:
+        """Add a finished task to its chord. The last one sends the body."""
         chord = self._chord(request.group)
         part = [request.group_index, request.id, state, self.encode_result(result, state)]
         parts = chord.finish_task(
             str(request.id),
             ensure_bytes(self.encode(part)),
+            new,
             is_repeated=bool((request.delivery_info or {}).get("redelivered")),
         )
         if parts is None:
@@ -280,6 +302,10 @@ class Backend(BaseBackend):  # type: ignore[misc]  # Celery has no types
 
 def _pending() -> Meta:
     return {"status": states.PENDING, "result": None}
+
+
+def _is_in_chord(request: Any) -> bool:
+    return bool(request and request.chord and request.id and request.group)
 
 
 def _ids_before(result: Any) -> Iterator[str]:

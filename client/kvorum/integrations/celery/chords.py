@@ -16,6 +16,7 @@ from itertools import islice
 from typing import Final
 
 from kvorum import limits
+from kvorum.integrations.celery.results import NewResult
 from kvorum.integrations.celery.settings import Settings, call_timeout
 from kvorum.patterns.sync import Stream
 
@@ -48,8 +49,13 @@ class Chord:
     def add_task(self) -> None:
         self._store.add(self._added, ttl=self._ttl, timeout=call_timeout())
 
-    def finish_task(self, task: str, part: bytes, *, is_repeated: bool) -> list[bytes] | None:
-        """Store the result of a task. If the caller must send the body, return all results."""
+    def finish_task(
+        self, task: str, part: bytes, new: NewResult | None, *, is_repeated: bool
+    ) -> list[bytes] | None:
+        """Store the `part` of a task. If the caller must send the body, return all parts.
+
+        The `new` result of the task is stored too, at the latest together with the part.
+        """
         key = self._tasks + task
         adding = self._store.atomic().check(key, exists=False).check(self._done, exists=False)
         adding.get(self._size, type="json").get(self._added, type="json")
@@ -58,8 +64,15 @@ class Chord:
         if self._ttl is not None:
             for shared in (self._size, self._added, self._header):
                 adding.touch(shared, self._ttl)
+        if new is not None:
+            new.write_to(adding)
         adding.otherwise().get(self._size, type="json").get(self._added, type="json")
+        if new is not None:
+            adding.get(new.key, type="bytes")
         result = adding.commit(timeout=call_timeout())
+        if new is not None and not result.succeeded:  # The task may have reported its progress.
+            new.write(self._store, result.results[2])
+            return self.finish_task(task, part, None, is_repeated=is_repeated)
         size, added = result.results[:2]
         if size is None:
             return None

@@ -1,11 +1,9 @@
-"""Waits for the results of tasks, with a watch for each result that is not ready.
-
-The metadata of a result is its state, so the event loop of the store decodes no results.
-"""
+"""Waits for the results of tasks, with a watch for each result that is not ready."""
 
 import asyncio
+import math
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from itertools import batched
 from typing import Final
 
@@ -14,18 +12,17 @@ from celery import states
 from kvorum.entry import Entry
 from kvorum.errors import Compacted
 from kvorum.integrations import STORE_IS_AWAY
+from kvorum.integrations.celery.results import state_of
 from kvorum.kv import KV
 from kvorum.patterns import batch_get
 from kvorum.sync import SyncKV
+from kvorum.watching import Watch
 
 _WATCHES: Final = 256
 """How many results a caller watches at a time. The others follow when these are ready."""
 _READ_AT_ONCE: Final = 1_000
 _PAUSE_SECONDS: Final = 0.5
-
-
-def state_of(entry: Entry[bytes]) -> str:
-    return entry.metadata.decode()
+_KEPT_SECONDS: Final = 2
 
 
 def is_ready(entry: Entry[bytes] | None) -> bool:
@@ -100,9 +97,22 @@ class Updates:
             self._report(filter(None, read.results))
             if is_ready(read.results[0]):
                 return True
-            async with kv.watch(key=key, since=read.revision, type="bytes") as watch:
-                async for change in watch:
+            async with AsyncExitStack() as closing_now:
+                watch = kv.watch(key=key, since=read.revision, type="bytes")
+                async for change in await closing_now.enter_async_context(watch):
                     self._report(filter(None, [change.entry]))
                     if is_ready(change.entry):
+                        if key == self._keys[0]:
+                            closing_now.pop_all()
+                            _close_later(watch)
                         return True
         return False
+
+
+def _close_later(watch: Watch[bytes]) -> None:
+    """Let the next wait use the stream of this watch, because opening a stream is expensive.
+
+    The time is rounded, so that one message closes many watches.
+    """
+    loop = asyncio.get_running_loop()
+    loop.call_at(math.ceil(loop.time()) + _KEPT_SECONDS, lambda: loop.create_task(watch.close()))
