@@ -2,6 +2,7 @@
 
     stored limits KEY = VALUE       a record, with its namespace if that is not `default`
     stored django-tasks KEY .path   a key in a JSON value that also has times
+    stored celery KEY metadata X    the metadata of a record, where readers depend on it
     stored starlette FACT           what a pattern finds after a middleware has used it
 
 A version that writes the same records as a release can share a store with it. `*` stands for a part
@@ -15,9 +16,11 @@ from collections.abc import Callable, Iterator
 from importlib import import_module
 from typing import Any, Final
 
+import celery
 import django
 import httpx
 import limits
+from celery.app.task import Context
 from django.conf import settings
 from django.core.cache import caches
 from starlette.requests import Request
@@ -52,9 +55,10 @@ def _written(name: str, kv: kvorum.SyncKV, use: Callable[[], object]) -> Iterato
     for key, value in _records(kv).items():
         if key not in before:
             beginning = f"stored {name} {VARYING.sub('*', key)}"
-            if name in ("django-tasks", "django-lock"):
+            is_object = value.startswith(b"{")
+            if name in ("django-tasks", "django-lock") or (name == "celery" and is_object):
                 yield beginning
-                if value.startswith(b"{"):
+                if is_object:
                     yield from (f"{beginning} {path}" for path in key_paths(json.loads(value)))
             else:
                 yield f"{beginning} = {value!r}"
@@ -98,6 +102,30 @@ async def _channels(layer: KvorumLayer) -> None:
     for channel in ("jobs", await layer.new_channel()):
         await layer.group_add("room", channel)
     await layer.group_send("room", {"type": "chat.message"})
+
+
+def _celery(kv: kvorum.SyncKV) -> Iterator[str]:
+    """A revoked task with a distant `eta`, and a chord of which one task has finished."""
+    options = {"target": TARGET, "timeout": TIMEOUT_SECONDS}
+    app = celery.Celery("shop", broker="kvorum://", backend="kvorum://", set_as_current=False)
+    app.conf.update(
+        broker_transport="kvorum.integrations.celery:Transport",
+        broker_transport_options=options,
+        result_backend_transport_options=options,
+    )
+
+    def use() -> None:
+        app.send_task("double", [1], task_id="later", countdown=24 * HOUR, priority=3).revoke()
+        app.GroupResult("group", [app.AsyncResult("first"), app.AsyncResult("second")]).save()
+        app.backend.set_chord_size("group", 2)
+        app.backend.add_to_chord("group", None)
+        request = Context(id="first", group="group", group_index=0, chord={"task": "sum"})
+        app.backend.mark_as_done("first", 2, request)
+
+    with app:  # The headers of a message belong to Celery, and can change with its version.
+        yield from (line for line in _written("celery", kv, use) if " .headers." not in line)
+    for entry in kv.scan("celery:result:", type="bytes"):
+        yield f"stored celery {entry.key} metadata {entry.metadata!r}"
 
 
 def double(number: int) -> int:
@@ -164,5 +192,6 @@ def observe() -> Iterator[str]:
     yield from _written("django-sessions", kv, _django_sessions)
     layer = KvorumLayer(timeout=TIMEOUT_SECONDS)
     yield from _written("channels", kv, lambda: asyncio.run(_channels(layer)))
+    yield from _celery(kv)
     yield from _django_tasks()
     yield from (f"stored starlette {fact}" for fact in asyncio.run(_starlette()))
