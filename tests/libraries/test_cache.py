@@ -7,7 +7,7 @@ from tests.support.library_programs import Runner
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(900)]
 
-PACKAGES = "express@5.3.0 bson@7.4.0 dayjs@1.12.1"
+PACKAGES = "express@5.3.0 bson@8.0.0 dayjs@1.12.1"
 
 PYTHON = {
     "Django and its REST framework": (

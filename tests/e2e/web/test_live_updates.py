@@ -39,7 +39,7 @@ PROXY_TIMEOUT_SECONDS = 60
 """The default of nginx for `proxy_read_timeout`."""
 
 PACKAGES = (
-    "express@5.3.0 compression@1.8.2 hono@4.13.30 @hono/node-server@2.2.1 next@16.5.3"
+    "express@5.3.0 compression@1.8.2 hono@5.0.10 @hono/node-server@2.2.1 next@16.5.3"
     " react@19.3.1 react-dom@19.3.1"
 )
 
