@@ -15,7 +15,7 @@ from kvorum._transport.cluster import known_node, leader_search
 from kvorum._transport.cluster.known_node import KnownNode
 from kvorum._transport.cluster.leader_search import LeaderSearch
 from tests.support.client.backends import backend_of, leader_session, sessions_of
-from tests.support.client.fake_server import FakeNode, Nodes, not_leader, target_of
+from tests.support.client.fake_server import FakeNode, Nodes, not_leader, silent, target_of
 from tests.support.eventually import eventually
 from tests.support.node.returning import returning_node
 from tests.support.programs import run_program
@@ -185,6 +185,86 @@ async def test_in_a_crowd_a_useless_follower_does_not_hide_the_next_leader(
         await asked.stop()
     await writing
     assert len(other.calls) == 1
+
+
+async def test_in_a_crowd_earlier_failures_of_the_followers_do_not_hide_a_frozen_leader(
+    nodes: Nodes, idle: KV
+) -> None:
+    """A failure stays the last news of a node that has restarted since."""
+    n1, n2, n3 = nodes
+    await ask_for_pause(idle, n1, 3600)
+    for node in (n2, n3):
+        node.follow(n2, term=3)
+        backend_of(idle)._connections.cluster.endpoints[node.address].note_failure()
+    n1.script = silent
+    writing = asyncio.create_task(idle.put("a", 2, timeout=300))
+    await eventually(lambda: n2.calls)
+    await writing
+
+
+async def test_in_a_crowd_a_call_tries_the_leader_again_whose_connections_broke(
+    nodes: Nodes, idle: KV, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A watch has reported the failure, and the followers still name this leader."""
+    n1, n2, n3 = nodes
+    monkeypatch.setattr(leader_search, "MAX_CALL_PAUSE_SECONDS", 3600.0)
+    monkeypatch.setattr(LeaderSearch, "pace_seconds", known_node.PACE_SECONDS)
+    await ask_for_pause(idle, n1, 3600)
+    for node in (n2, n3):
+        node.follow(n1, term=2)
+    n1.break_streams()
+    await eventually(lambda: leader_session(idle) is None)
+    backend_of(idle)._connections.cluster.endpoints[n1.address].note_failure()
+    writing = asyncio.create_task(idle.put("a", 2, timeout=300))
+    await eventually(writing.done)
+    await writing
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_named", [False, True])
+async def test_no_pause_takes_more_than_half_of_a_timeout(
+    nodes: Nodes, idle: KV, monkeypatch: pytest.MonkeyPatch, is_named: bool
+) -> None:
+    """The node that the store asks first is frozen: a follower, or a leader that was named."""
+    n1, n2, n3 = nodes
+    monkeypatch.setattr(leader_search, "MAX_CALL_PAUSE_SECONDS", 3600.0)
+    monkeypatch.setattr(LeaderSearch, "pace_seconds", known_node.PACE_SECONDS)
+    await ask_for_pause(idle, n1, 3600)
+    n2.greeting = n3.greeting = False
+    if is_named:
+        n1.follow(n2, term=3)
+        await eventually(lambda: leader_session(idle) is None)
+    await n1.stop()
+    writing = asyncio.create_task(idle.put("a", 2, timeout=4))
+    await eventually(lambda: n2.open_streams or n3.open_streams)
+    other = n3 if n2.open_streams else n2
+    other.greeting = True
+    other.lead(term=4)
+    await writing
+
+
+@pytest.mark.slow
+async def test_in_a_crowd_a_blocking_call_leaves_a_frozen_leader_in_time(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Slow answers have extended the patience beyond the timeout."""
+    n1, n2, n3 = nodes
+    monkeypatch.setattr("kvorum._transport.cluster.patience._MARGIN", 1e9)
+    monkeypatch.setattr("kvorum._transport.cluster.blocking_sessions.LOOP_TURN_SECONDS", 3600.0)
+    monkeypatch.setattr(leader_search, "MAX_CALL_PAUSE_SECONDS", 3600.0)
+    monkeypatch.setattr(LeaderSearch, "pace_seconds", known_node.PACE_SECONDS)
+    n1.pause_ms = 3_600_000
+    n1.lead(term=2)
+    kv = await asyncio.to_thread(kvorum.open_sync, target_of(*nodes), timeout=60)
+    try:
+        while not n1.calls or n1.calls[-1].id != 2 or n1.open_streams < 2:
+            await asyncio.to_thread(kv.get, "a")  # until a blocking session has served two calls
+        n1.script = silent
+        for node in (n2, n3):
+            node.follow(n2, term=3)
+        await asyncio.to_thread(kv.get, "a", timeout=4)
+    finally:
+        await asyncio.to_thread(kv.close)
 
 
 async def test_a_node_asks_for_a_longer_pause_with_each_further_session(

@@ -268,6 +268,8 @@ class BlockingSessions:
         if session.is_open:
             self._loop_turn_at = -math.inf  # The next call finds out whether the node answers.
             way.note_owed(self._loop.time() - silence)
+            if 2 * monotonic() > session.began_at + session.deadline:
+                self._search.is_urgent = True
             self._reconcile()
 
 
