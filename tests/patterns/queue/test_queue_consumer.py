@@ -2,6 +2,7 @@
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from typing import Any
 from unittest.mock import patch
 
@@ -9,7 +10,8 @@ import pytest
 
 import kvorum
 from kvorum import KV, Conflict, InvalidArgument, NoNodeReachable
-from kvorum.patterns import FinalError, Postpone, Queue, sync
+from kvorum.patterns import FinalError, Postpone, Queue, RetryLater, sync
+from kvorum.patterns.queue import records
 from kvorum.testing import advance
 from tests.support.client.jobs import fail, finish, take
 from tests.support.client.round_trips import counting
@@ -212,3 +214,16 @@ async def test_each_job_is_either_purged_or_run(memory: KV) -> None:
     purged = await queue.purge()
     await asyncio.wait_for(working, DEADLINE_SECONDS)
     assert len(set(done)) == len(done) == 150 - purged
+
+
+async def test_jobs_that_fail_together_return_in_this_order(memory: KV) -> None:
+    """Each job has its own estimate of the store's clock, and these differ slightly."""
+    queue = Queue(memory, "q")
+    for number in range(20):
+        await queue.put(number)
+    async with queue.consumer(limit=None) as consumer:
+        held = [await consumer.take() for _ in range(20)]
+        with patch.object(records, "_CLOCK_STEP", timedelta(seconds=DEADLINE_SECONDS)):
+            await asyncio.gather(*(job.fail(RetryLater(100)) for job in reversed(held)))
+    page = await queue.jobs("delayed")
+    assert [job.value for job in page.jobs] == list(reversed(range(20)))

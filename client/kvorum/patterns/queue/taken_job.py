@@ -32,7 +32,14 @@ from kvorum.patterns.queue.failures import Failure
 from kvorum.patterns.queue.full_store import refusal_of
 from kvorum.patterns.queue.job_lease import JobLease
 from kvorum.patterns.queue.layout import DAMAGE, JobPlace, QueueKeys, damaged
-from kvorum.patterns.queue.records import JobRecord, hold_ttl, leave_line, mark_changed, write_job
+from kvorum.patterns.queue.records import (
+    JobRecord,
+    distinct,
+    hold_ttl,
+    leave_line,
+    mark_changed,
+    write_job,
+)
 from kvorum.patterns.queue.scheduled_jobs import ScheduledJobs
 from kvorum.patterns.queue.successors import Successor, Successors
 from kvorum.patterns.shared.releasing import NO_ANSWER, give_back
@@ -268,7 +275,7 @@ class TakenJob:
         If the next run of a scheduled job comes earlier, that run is the next attempt. A job that
         `debounce` has given a successor is deleted instead, because its value is outdated.
         """
-        due = self._now() + timedelta(seconds=seconds)
+        due = distinct(self._now()) + timedelta(seconds=seconds)
         key = self.job.key or self.job.passed_key
         job = replace(self.job.after(failure), key=key, first_due=self.job.due)
         attempts = self.attempt if failure.counts else self._place.attempts
