@@ -429,7 +429,10 @@ class Machine:
 
     def may_stream_expire_first(self) -> bool:
         """False only if the record with the earliest expiry time is not the state of a stream."""
-        return next(self._tables.expiry.rows(), b"").endswith(streams.STATE)
+        if not (row := next(self._tables.expiry.rows(), b"")).endswith(streams.STATE):
+            return False
+        stored = self._tables.data.get(key := layout.split_expiry_key(row)[2])
+        return stored is not None and streams.is_state(records.parse(key, stored).value)
 
     def may_have_expiring(self, now_ms: int) -> bool:
         """False only if `has_expiring` is false. Reads nothing from the engine."""

@@ -54,3 +54,12 @@ def test_a_sweep_passes_a_limited_number_of_streams(machine: Machine) -> None:
     write(machine, put={"key": b"owner", "ttl_ms": 2})
     found = swept(machine, Sweep(limit=2, streams_last=True), 2)
     assert [set(keys) for keys in found] == [{b"0:state", b"1:state"}, {b"2:state", b"owner"}]
+
+
+def test_only_a_stream_needs_the_new_sweep(machine: Machine) -> None:
+    """After a crash, the previous release cannot replay such a sweep of an embedded store."""
+    assert not machine.may_stream_expire_first()
+    write(machine, put={"key": b"oauth:state", "value": b"1", "ttl_ms": 3})
+    assert not machine.may_stream_expire_first()
+    write(machine, append={"prefix": b"s:", "ttl_ms": 2})
+    assert machine.may_stream_expire_first()

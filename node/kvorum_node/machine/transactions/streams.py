@@ -78,6 +78,10 @@ def append(request: AppendOperation, view: TransactionView, result: AppendResult
     result.last = last
 
 
+def is_state(value: bytes) -> bool:
+    return _STATE_VALUE.fullmatch(value) is not None
+
+
 def length_of(key: bytes, view: TransactionView) -> int | None:
     """The number of entries in the stored state with this key. None if it is no state."""
     _, record = view.stored(key)
