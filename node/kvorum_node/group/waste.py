@@ -7,13 +7,15 @@ Rules:
 
 - The history may be as large as the space that remains. The leader deletes the oldest part of a
   larger one with ordinary compactions (housekeeping.py).
+- A history of at most SMALL_BYTES stays until a limit is really reached.
 - Running watches, scans and transactions keep SHORT_MS. If the writes of this time alone take half
   of all space, they keep only SHORTEST_MS.
 - A history that an operator has set is *binding*. It never gives way, and it is no waste.
 - Each node that is close to a limit rewrites its files as soon as they have enough garbage.
 
 The sizes are estimates without compression, which a rewrite corrects. History from before the start
-of the node has no known size. It gives way when hardly any space remains.
+of the node has no known size, and neither has a large value. Such history gives way when hardly any
+space remains.
 """
 
 import asyncio
@@ -29,7 +31,7 @@ SHORT_MS: Final = 30_000
 """A watch needs this history to continue at another node. It waits 15 s for a frozen one."""
 SHORTEST_MS: Final = 1_000
 SMALL_BYTES: Final = MIB
-"""So much of the short history stays even if other files have left no space on a disk."""
+"""So much of the history stays even if other files have left no space on a disk."""
 
 GARBAGE_SHARE: Final = 16
 """A rewrite needs garbage of this fraction of the state. The history leaves room for it."""
@@ -43,6 +45,9 @@ class Limits(Protocol):
     def own_spare_bytes(self) -> int | None: ...
     def least_spare_bytes(self) -> int | None:
         """The same for all members that receive entries."""
+
+    def has_reached_limit(self) -> bool:
+        """Whether the state with its waste fills the quota, or such a member has an alarm."""
 
 
 class Waste:
@@ -69,10 +74,11 @@ class Waste:
         machine, now_ms = self._group.machine, self._group.now_ms()
         history, size = machine.recent_history, self._group.state.engine.data_bytes()
         room = spare - size // GARBAGE_SHARE
+        revision = history.revision_leaving(max(room, SMALL_BYTES), keep_after_ms=now_ms - SHORT_MS)
         if room <= 0:
-            revision = machine.revision_at(now_ms - SHORT_MS)
-        else:
-            revision = history.revision_leaving(room, keep_after_ms=now_ms - SHORT_MS)
+            short = machine.revision_at(now_ms - SHORT_MS)
+            uncertain = min(short, history.last_uncertain_revision(machine.revision))
+            revision = short if self._limits.has_reached_limit() else max(revision, uncertain)
         half = max(room, (size + spare) // 2, SMALL_BYTES)
         return max(revision, history.revision_leaving(half, keep_after_ms=now_ms - SHORTEST_MS))
 

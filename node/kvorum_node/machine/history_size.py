@@ -75,6 +75,17 @@ class RecentHistory(HistorySize):
     def __init__(self) -> None:
         super().__init__()
         self._value_bytes = 0
+        self._uncertain: int | None = None
+        """The result of `last_uncertain_revision`. Until it is needed, no write pays for it."""
+
+    def last_uncertain_revision(self, present: int) -> int:
+        """The history up to this revision can be much larger than its estimate.
+
+        This is the revision of the first call, or the last one that has replaced a large value.
+        """
+        if self._uncertain is None:
+            self._uncertain = present
+        return self._uncertain
 
     def add_run(self, changing: Tables, after: AppliedState) -> None:
         """Count the unsaved changes of a run."""
@@ -82,12 +93,14 @@ class RecentHistory(HistorySize):
             average = sum(map(len, new)) // len(new)
             difference = average - self._value_bytes
             self._value_bytes += difference // _WEIGHED_VALUES if self._value_bytes else average
-        size = 0
+        size, must_parse = 0, self._value_bytes or self._uncertain is not None
         for key, replaced in changing.keys.changed.items():
             if replaced is not None:  # The change has a row in KEYS, and one in HISTORY.
                 size += 2 * len(key) + len(replaced)
-                if replaced and self._value_bytes and records.parse(key, replaced).value_apart:
+                if replaced and must_parse and records.parse(key, replaced).value_apart:
                     size += self._value_bytes
+                    if self._uncertain is not None:
+                        self._uncertain = after.revision
         if size:
             self._add_history(after, size)
         self._forget_deleted(after)

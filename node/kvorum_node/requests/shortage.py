@@ -81,6 +81,10 @@ class Quota:
         limit = self._limit_bytes
         return limit * 9 // 10 - self._state.engine.data_bytes() if limit else None
 
+    def is_filled(self) -> bool:
+        """Whether the state has reached the quota, if its waste counts too."""
+        return self._is_exceeded or 0 < self._limit_bytes <= self._state.engine.data_bytes()
+
     def refusal(self) -> Shortage | None:
         """Why writes that need space are refused; None if they are accepted."""
         limit = self._limit_bytes

@@ -117,3 +117,36 @@ async def test_a_few_writes_keep_their_short_history_on_a_nearly_full_disk(
         await until_compacted(busy, await write(busy, lambda _: "k", 2 * MIB, 100 * KIB))
         await asyncio.sleep(2 * housekeeping.QUIET_PERIOD_SECONDS)  # a further check of the space
         assert await kv.get("k", revision=first, type="bytes")
+
+
+@pytest.mark.parametrize("has_large_value", [False, True])
+async def test_a_tiny_history_stays_on_a_nearly_full_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_large_value: bool
+) -> None:
+    """The node does not know the size of what was written before its start."""
+    usage = disk_usage(tmp_path)._replace(free=space.MIN_FREE_BYTES + MIB)
+    monkeypatch.setattr(space, "disk_usage", lambda _: usage)
+    async with kvorum.open(tmp_path) as kv:
+        await kv.namespaces.create("busy")
+        await kv.put("large", RANDOM.randbytes(100 * KIB), type="bytes")
+        earlier = await write(kv, lambda _: "k", 2 * KIB, KIB)
+    async with kvorum.open(tmp_path) as kv:
+        await until_compacted(kv, earlier)
+        first = await write(kv, lambda _: "k", 3 * KIB, KIB)
+        if has_large_value:
+            await kv.delete("large")
+            await until_compacted(kv, first)
+        else:
+            busy = kv.namespace("busy")
+            await until_compacted(busy, await write(busy, lambda _: "k", 2 * MIB, 100 * KIB))
+            await asyncio.sleep(2 * housekeeping.QUIET_PERIOD_SECONDS)  # a further check
+            assert await kv.get("k", revision=first, type="bytes")
+
+
+async def test_even_a_tiny_history_gives_way_at_the_quota() -> None:
+    async with kvorum.open("memory:") as root:
+        await root.namespaces.create("shop", quota=QUOTA)
+        kv = root.namespace("shop")
+        await write(kv, str, QUOTA * 9 // 10, 100 * KIB)
+        await asyncio.sleep(2 * housekeeping.QUIET_PERIOD_SECONDS)  # a check of the space
+        await until_compacted(kv, await write(kv, lambda _: "k", QUOTA // 4, 3 * KIB))
