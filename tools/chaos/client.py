@@ -150,7 +150,7 @@ async def read_at_expiry(
 async def spread_calls(kv: kvorum.KV, stopping: asyncio.Event) -> None:
     """Name another node at regular intervals, also nodes that have just failed."""
     endpoint.AVOID_SECONDS = 0.0  # type: ignore[misc]  # only in this process
-    advice.ADVICE_SECONDS = SPREADING_SECONDS  # type: ignore[misc]  # the same
+    advice.ADVICE_SECONDS = SPREADING_SECONDS  # type: ignore[attr-defined]  # the same
     backend = (await kv._backend.connection.resolver()).root
     assert isinstance(backend, ClusterBackend)
     chance, connections = random.Random(SPREADING), backend._connections

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from kvorum._transport.cluster.advice import ADVICE_SECONDS
+from kvorum._base.network.relaying import ADVICE_SECONDS
 from kvorum_node.group.members import Members
 from kvorum_node.load import BUSY_LOAD, CALM_LOAD
 from kvorum_node.raft.core import Raft

@@ -22,6 +22,9 @@ WANTS_FORWARDING: Final = ("kvorum-forward", "true")
 """Metadata of a session: a follower forwards small writes to the leader. The client also works
 without this session, so its connection is optional."""
 
+ADVICE_SECONDS: Final = 2.0
+"""How long a client follows the advice to call a follower (kv.proto: read_from)."""
+
 IS_OPTIONAL: Final = ("kvorum-optional", "true")
 """Metadata of a session: the client also works without this connection, so a node with many
 connections may refuse or close it."""

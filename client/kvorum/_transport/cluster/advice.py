@@ -5,13 +5,11 @@ call goes to the leader, which may repeat it.
 """
 
 import math
-from typing import Final
 
 from kvorum._base.network.cluster_view import ClusterView
 from kvorum._base.network.endpoint import Health
+from kvorum._base.network.relaying import ADVICE_SECONDS
 from kvorum._base.platform.clocks import monotonic
-
-ADVICE_SECONDS: Final = 2.0
 
 
 class Advice:
