@@ -1,12 +1,13 @@
 """The transport and the result backend of Celery without workers, on a store in memory."""
 
 import asyncio
+import json
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 from celery import Celery, chord, states
@@ -25,6 +26,7 @@ from kvorum import SyncKV
 from kvorum._programs.admin.access import AccessAdmin
 from kvorum._programs.local_cluster.processes import free_ports
 from kvorum.integrations.celery import waiting
+from kvorum.integrations.celery.settings import Settings
 from kvorum.integrations.shared_store import close_shared_stores, shared_store
 from kvorum.patterns.permissions import prefixes
 from kvorum.patterns.sync import Queue
@@ -202,6 +204,82 @@ def test_a_task_that_may_have_been_sent_is_not_sent_again(app: Celery) -> None:
     ):
         app.tasks["add"].delay(1, 2)
     assert commit.call_count == 1
+
+
+def test_a_task_that_arrives_after_a_cancellation_returns(app: Celery, store: SyncKV) -> None:
+    """A task with an `eta` arrives only after a read, so `cancel_consumer` can overtake it."""
+    began, cancelled = threading.Event(), threading.Event()
+
+    async def is_revoked(*_: object) -> bool:
+        began.set()
+        return not await asyncio.to_thread(cancelled.wait, WAIT_SECONDS)
+
+    app.tasks["add"].apply_async((1, 2), eta=datetime.now(UTC))
+    with (
+        patch("kvorum.integrations.celery.jobs.is_revoked", is_revoked),
+        app.connection() as connection,
+    ):
+        with connection.Consumer([KombuQueue("celery")]):
+            assert began.wait(WAIT_SECONDS)
+        cancelled.set()
+        wait_for(lambda: Queue(store, "celery.celery").statistics().waiting)
+        with pytest.raises(TimeoutError):
+            connection.drain_events(timeout=0)
+
+
+def test_only_workers_wait_through_an_outage(app: Celery, store: SyncKV) -> None:
+    """The main process of a worker stores that a task has hit its time limit, or has expired."""
+
+    @app.task(name="sends", shared=False)
+    def sends() -> None:
+        app.tasks["add"].delay(1, 2)
+
+    def timeouts(work: Callable[[], object]) -> set[float | None]:
+        kind = type(store.atomic())
+        with patch.object(kind, "commit", autospec=True, side_effect=kind.commit) as commit:
+            work()
+        return {call.kwargs["timeout"] for call in commit.call_args_list}
+
+    request = Context(id="a")
+    assert timeouts(lambda: app.backend.mark_as_failure("a", KeyError(), request=request)) == {3600}
+    assert timeouts(lambda: app.backend.mark_as_revoked("a", request=request)) == {3600}
+    assert timeouts(lambda: app.backend.mark_as_failure("a", KeyError())) == {None}
+    assert timeouts(sends) == {None}  # A view calls the task like a function.
+    with app.connection() as connection:  # After a failed reply, a worker listens again.
+        node = app.control.mailbox(connection).Node("w", channel=connection.default_channel)
+        assert timeouts(lambda: node.listen().cancel()) == {3600}
+
+
+def test_the_statistics_of_a_worker_are_json_without_the_token(tmp_path: Path) -> None:
+    """`inspect stats` and Flower show the options of the connection."""
+    (path := tmp_path / "token").write_text("secret")
+    [port] = free_ports(1)
+    for token in (path, "secret", lambda: "secret"):
+        options = {"token": token, "tls": kvorum.TLS(), "prefix": "shop"}
+        with application(options, broker_url=f"kvorum://127.0.0.1:{port}") as app:
+            connection = app.connection()
+            shown = json.dumps(connection.info())
+            assert "secret" not in shown
+            assert "shop" in shown
+            settings = Settings.of(connection.hostname, connection.clone().transport_options, "")
+            assert settings.store_arguments["token"] is token
+            assert app.conf.broker_transport_options["token"] is token
+
+
+def test_a_forked_child_inspects_with_its_own_connection(app: Celery, store: SyncKV) -> None:
+    """gunicorn with `preload_app` forks without telling Celery, so the child inherits its pool."""
+    app.control.ping(timeout=0.01)
+    parent = set(store.run(_tasks))
+    with app.pool.acquire() as connection:
+        inherited = connection.default_channel._shared
+    with patch.object(inherited, "_process", Mock(is_inherited=lambda: True)):
+        app.control.ping(timeout=0.01)
+        assert not store.list("celery:binding:reply")
+        wait_for(lambda: store.run(_tasks) <= parent)
+
+
+async def _tasks(_: kvorum.KV) -> set[asyncio.Task[Any]]:
+    return asyncio.all_tasks() - {asyncio.current_task()}
 
 
 @pytest.mark.parametrize(

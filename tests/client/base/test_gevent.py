@@ -113,6 +113,18 @@ with kvorum.open_sync(target) as kv:
     assert run_program(PATCH + IMPORTS + program, tmp_path) == ["True"]
 
 
+def test_a_future_wakes_an_event_loop_in_another_greenlet() -> None:
+    """The channel layer waits like this, for `async_to_sync(group_send)` in a task or a view."""
+    program = """
+async def main(kv):
+    return await asyncio.wrap_future(kv.submit(lambda _: asyncio.sleep(0.05, "done")))
+
+with kvorum.open_sync(target) as kv:
+    print(asyncio.run(main(kv)))
+"""
+    assert run_program(PATCH + IMPORTS + program, "memory:") == ["done"]
+
+
 def test_closed_stores_leave_no_file_descriptors(target: str) -> None:
     program = """
 import psutil

@@ -7,13 +7,14 @@ Rule: look for gevent whenever a caller begins to wait, and never during an impo
 `gunicorn --preload` are patched after they have inherited the modules and stores of their parent.
 """
 
+import asyncio
 import os
 import sys
 import threading
 from _queue import Empty, SimpleQueue  # gevent replaces the class in `queue`
 from _thread import LockType
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from typing import Any, Final, Protocol
 
 from kvorum._base.platform.process_stamp import PerProcess
@@ -117,7 +118,15 @@ def from_any_thread(function: Callable[[Any], None]) -> Callable[[Any], None]:
     if gevent is None:
         return function
     box = mailbox()
-    gevent.spawn(lambda: function(box.get()))
+
+    def call() -> None:
+        function(box.get())
+        # An event loop may wait in another greenlet. asyncio takes this one for a callback of that
+        # loop, because they share their thread, so `wrap_future` does not wake it.
+        with suppress(RuntimeError):
+            asyncio.get_running_loop().call_soon_threadsafe(lambda: None)
+
+    gevent.spawn(call)
     return box.put
 
 

@@ -20,7 +20,7 @@ from kvorum import limits
 from kvorum.integrations import STORE_IS_AWAY
 from kvorum.integrations.celery.chords import Chord
 from kvorum.integrations.celery.results import NewResult, state_of
-from kvorum.integrations.celery.settings import SCHEME, Settings, call_timeout
+from kvorum.integrations.celery.settings import SCHEME, Settings, call_timeout, for_worker
 from kvorum.integrations.celery.waiting import Updates
 from kvorum.patterns.sync import batch_get
 
@@ -48,7 +48,7 @@ class Backend(BaseBackend):  # type: ignore[misc]  # Celery has no types
 
     `get` waits with a watch, also through an outage. The callbacks of `then` run when the program
     reads the result, and not in the background. Other calls raise an error of
-    `kvorum.integrations.STORE_IS_AWAY` in an outage. Inside a task, they wait for up to an hour.
+    `kvorum.integrations.STORE_IS_AWAY` in an outage. In a worker, they wait for up to an hour.
     """
 
     supports_autoexpire = True
@@ -72,6 +72,18 @@ class Backend(BaseBackend):  # type: ignore[misc]  # Celery has no types
         return isinstance(exc, STORE_IS_AWAY)
 
     # Results
+
+    def mark_as_failure(self, *arguments: Any, **options: Any) -> None:
+        """The main process of a worker calls this too, for example after a time limit.
+
+        An error would lose the state, and restart the consumer, which returns its running tasks.
+        """
+        with for_worker(options.get("request") is not None):
+            super().mark_as_failure(*arguments, **options)
+
+    def mark_as_revoked(self, *arguments: Any, **options: Any) -> None:
+        with for_worker(options.get("request") is not None):
+            super().mark_as_revoked(*arguments, **options)
 
     def _store_result(
         self,

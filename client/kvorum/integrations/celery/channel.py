@@ -30,7 +30,7 @@ from kvorum.integrations.celery.jobs import Delivery, Ending, Jobs
 from kvorum.integrations.celery.listeners import Listener
 from kvorum.integrations.celery.revocations import load_revocations, revoke
 from kvorum.integrations.celery.routing import LISTENER_SECONDS, Binding
-from kvorum.integrations.celery.settings import call_timeout
+from kvorum.integrations.celery.settings import call_timeout, for_worker, value_of
 from kvorum.kv import KV
 from kvorum.patterns import HeldJob
 from kvorum.patterns.sync import Queue
@@ -55,7 +55,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
         self._shared = shared
         self._settings = shared.settings
         given = connection.client.transport_options
-        self._jobs = Jobs(self._settings, given.get("lease", 60), given.get("max_attempts", 10))
+        lease = value_of(given.get("lease", 60))
+        self._jobs = Jobs(self._settings, lease, given.get("max_attempts", 10))
         self._feeding: Future[None] | None = None
         self._uses_jobs = False
         self._limit: int | None = None
@@ -123,7 +124,11 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
             self._keep_binding(key, Binding(pattern, queue=queue))
         elif kind.type == "fanout":
             messages = key_of("message", "exchange", exchange)
-            since = self._keep_binding(key_of("binding", exchange, ""), Binding("", key=messages))
+            binding = Binding("", key=messages)
+            # A worker binds again after a reply has failed. Another error would restart its
+            # consumer, which returns the running tasks.
+            with for_worker(exchange.endswith(".pidbox")):
+                since = self._keep_binding(key_of("binding", exchange, ""), binding)
             listener.since.setdefault(messages, since)
         elif key not in listener.bindings:
             messages = key_of("message", "queue", queue)
@@ -242,12 +247,12 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
         self._configure()
         if self._feeding is None:
 
-            def arrive(delivery: Delivery) -> None:
+            async def arrive(delivery: Delivery) -> None:
                 self._arriving[delivery.job] = delivery
-                if self._subscription_of(delivery.queue) is None:  # It was cancelled meanwhile.
-                    self._return(delivery.job)
-                else:
+                if self._subscription_of(delivery.queue) is not None:
                     inbox.put(partial(self._deliver_job, delivery.job))
+                elif self._arriving.pop(delivery.job, None):  # It was cancelled meanwhile.
+                    await self._jobs.end(delivery.job, "release")
 
             self._feeding = self._start(lambda kv: self._jobs.feed(kv, arrive))
 
@@ -261,8 +266,9 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
             return
         self._configure()
         for job, delivery in list(self._arriving.items()):
-            if self._subscription_of(delivery.queue) is None:
-                self._return(job)
+            is_cancelled = self._subscription_of(delivery.queue) is None
+            if is_cancelled and self._arriving.pop(job, None) is not None:
+                self._end("release", job)
 
     def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> Any:
         if queue in self._listeners:
@@ -320,10 +326,6 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
     def _end(self, ending: Ending, job: HeldJob[str]) -> None:
         """End an attempt in the background, so that the worker does not wait for the store."""
         self._settings.store.submit(lambda _: self._jobs.end(job, ending))
-
-    def _return(self, job: HeldJob[str]) -> None:
-        if self._arriving.pop(job, None):
-            self._end("release", job)
 
     def _hold(self, delivery: Delivery, *, no_ack: bool) -> Any:
         tag = delivery.message["properties"]["delivery_tag"] = uuid()

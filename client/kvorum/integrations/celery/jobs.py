@@ -7,7 +7,7 @@ therefore holds only one *suspect* at a time: a job that has used half of its at
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Literal
 
@@ -65,11 +65,11 @@ class Jobs:
             await self._consumers[None].set_limit(limit)
             await self._consumers[None].set_queues(chosen)
 
-    async def feed(self, kv: KV, deliver: Callable[[Delivery], None]) -> None:
+    async def feed(self, kv: KV, deliver: Callable[[Delivery], Awaitable[None]]) -> None:
         """Take jobs until `close`."""
         await asyncio.gather(*(self._feed(kv, deliver) for _ in range(_CONCURRENT_TAKES)))
 
-    async def _feed(self, kv: KV, deliver: Callable[[Delivery], None]) -> None:
+    async def _feed(self, kv: KV, deliver: Callable[[Delivery], Awaitable[None]]) -> None:
         while job := await self._consumers[None].take():
             is_suspect = job.attempt > max(1, self._max_attempts // 2)
             if is_suspect and self._suspect is not None:
@@ -79,7 +79,7 @@ class Jobs:
                 self._suspect = job
                 await asyncio.sleep(_SUSPECT_SECONDS)
             if delivery := await self._open(kv, job):
-                deliver(delivery)
+                await deliver(delivery)
             else:
                 self._forget(job)
 

@@ -10,10 +10,12 @@ PREFIX:chord:ID:...               chords.py, together with the stream PREFIX.cho
 
 import os
 from collections.abc import Mapping
+from contextlib import AbstractContextManager
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Final
 
-from celery import current_task
+from celery import current_app, current_task
 from celery.exceptions import ImproperlyConfigured
 
 from kvorum import keys, limits
@@ -44,6 +46,33 @@ _ADVICE: Final = {
 }
 _TASK_TIMEOUT_SECONDS: Final = 3600.0
 
+_is_for_worker: Final = ContextVar("is_for_worker", default=False)
+
+
+class _Shown(str):
+    """The text that `inspect stats` and Flower show instead of the `value` of an option."""
+
+    __slots__ = ("value",)
+    value: object
+
+    def __repr__(self) -> str:
+        return repr(self.value)  # kombu has a pool for each repr of the options.
+
+
+def presentable(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the same options for `Settings.of`, but fit for JSON, and with a hidden token."""
+    shown = dict(options)
+    for name in ("target", "tls", "token", "history", "lease"):
+        value = options.get(name)
+        if value and not isinstance(value, _Shown):
+            shown[name] = _Shown("********" if name == "token" else value)
+            shown[name].value = value
+    return shown
+
+
+def value_of(option: Any) -> Any:
+    return option.value if isinstance(option, _Shown) else option
+
 
 @dataclass(frozen=True, slots=True)
 class Settings:
@@ -62,7 +91,7 @@ class Settings:
             if name not in known:
                 advice = _ADVICE.get(name, f"remove it, or use one of {', '.join(known)}")
                 raise ImproperlyConfigured(f"kvorum has no option {name!r} in {setting}: {advice}")
-        arguments = {name: options[name] for name in _STORE_OPTIONS if name in options}
+        arguments = {name: value_of(options[name]) for name in _STORE_OPTIONS if name in options}
         if timeouts := [options[name] for name in _SOCKET_TIMEOUTS if options.get(name)]:
             arguments.setdefault("timeout", max(timeouts))
         if url and url != SCHEME:
@@ -99,9 +128,15 @@ def call_timeout() -> float | None:
     """Return the timeout for a call of the store.
 
     A running task waits through an outage. Otherwise its result, its retry or the rest of its chain
-    would be lost.
+    would be lost. A task that a view calls like a function does not wait.
     """
-    return _TASK_TIMEOUT_SECONDS if current_task else None
+    waits = _is_for_worker.get() or (current_task and current_app.current_worker_task)
+    return _TASK_TIMEOUT_SECONDS if waits else None
+
+
+def for_worker(is_worker: bool) -> AbstractContextManager[object]:
+    """Let the calls of a block wait like a running task, if a worker makes them."""
+    return _is_for_worker.set(is_worker)
 
 
 def _store_of_django(setting: str) -> dict[str, Any]:

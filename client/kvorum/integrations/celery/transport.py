@@ -13,7 +13,7 @@ from kvorum.errors import Compacted, InvalidArgument
 from kvorum.integrations import STORE_IS_AWAY
 from kvorum.integrations.celery.channel import Channel
 from kvorum.integrations.celery.connection import Connection
-from kvorum.integrations.celery.settings import Settings, call_timeout
+from kvorum.integrations.celery.settings import Settings, call_timeout, presentable, value_of
 from kvorum.patterns.shared.arguments import check_positive
 from kvorum.patterns.sync import Queue
 
@@ -63,6 +63,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # kombu has no types
     def __init__(self, client: Any, **options: Any) -> None:
         super().__init__(client, **options)
         self._hub: Any = None
+        client.transport_options = presentable(client.transport_options)
 
     def Channel(self, connection: Any) -> Any:  # noqa: N802 - kombu expects a class here
         return Channel(connection, self._shared)
@@ -75,7 +76,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # kombu has no types
             )
         options, others = self.client.transport_options, (*_OPTIONS, *_OPTIONS_OF_KOMBU)
         try:
-            to_milliseconds("lease", options.get("lease", 1))
+            to_milliseconds("lease", value_of(options.get("lease", 1)))
             check_positive("max_attempts", options.get("max_attempts", 1))
         except InvalidArgument as error:
             raise ImproperlyConfigured(f"broker_transport_options: {error}") from None
@@ -90,9 +91,17 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # kombu has no types
 
     def establish_connection(self) -> Any:
         """Read from a queue, which also checks the permissions and the kind of the namespace."""
+        if self._shared.is_inherited:
+            self.create_channel(self)  # This takes the channel that kombu may keep ready.
+            self.channels.clear()
+            del self._shared
         queue = Queue(self._shared.settings.store, self._shared.settings.queue_name("celery"))
         queue.get("0" * 16, timeout=call_timeout())
         return super().establish_connection()
+
+    def verify_connection(self, connection: Any) -> bool:
+        """After `os.fork`, Celery keeps the pool of the parent. kombu then connects again."""
+        return not self._shared.is_inherited
 
     def close_connection(self, connection: Any) -> None:
         if self._shared.is_inherited:
