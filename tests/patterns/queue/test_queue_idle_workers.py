@@ -146,3 +146,21 @@ async def test_the_urgent_job_comes_first_although_the_first_worker_was_killed(m
         job = await taking
         assert job is not None
         assert job.value == "urgent"
+
+
+@pytest.mark.parametrize("killed", [1, 2])
+async def test_the_only_worker_keeps_the_order_although_earlier_ones_were_killed(
+    memory: KV, killed: int
+) -> None:
+    queue = Queue(memory, "q")
+    for number in range(killed):
+        await memory.put(f"queue:q:idle:killed{number}", None)
+    async with queue.consumer(limit=None) as consumer:
+        taking = asyncio.create_task(consumer.take())
+        await settled(memory, killed + 1)
+        putting = memory.atomic()
+        for number in range(4):
+            queue.put_to(putting, number)
+        await putting.commit()
+        jobs = [await taking, *[await consumer.take() for _ in range(3)]]
+        assert [job and job.value for job in jobs] == [0, 1, 2, 3]

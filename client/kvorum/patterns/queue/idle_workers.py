@@ -14,6 +14,8 @@ Rules of this file:
 - The records are not renewed, so that waiting costs no writes. If a job stays free, the following
   workers try to take it: first one, then two more, then four more. The winner deletes the records
   of the workers that it has passed. Those that are alive write their records again.
+- A worker that has seen no other one at work takes only the first job. The other records may be
+  those of killed workers, and a single worker must keep the order.
 """
 
 import math
@@ -56,6 +58,8 @@ class IdleWorkers:
         self._is_new = True
         """Whether this worker has never deleted its record."""
         self._has_rivals = False
+        self.may_be_alone = True
+        """Whether no other worker has written a record or won a job, as far as this one knows."""
 
     def __len__(self) -> int:
         return len(self._order)
@@ -79,7 +83,7 @@ class IdleWorkers:
         return self._is_new or self._has_rivals
 
     def meet_rival(self) -> None:
-        self._has_rivals = True
+        self._has_rivals, self.may_be_alone = True, False
 
     def reset(self, records: Iterable[Entry[None]]) -> None:
         self._order = [one.key for one in sorted(records, key=lambda one: (one.revision, one.key))]
@@ -97,7 +101,7 @@ class IdleWorkers:
                     if change.key == self._key:
                         self._written_at = -math.inf
                     else:
-                        self._has_rivals = True
+                        self.meet_rival()
 
     def patience(self, position: int) -> float:
         """For how many seconds this worker leaves the free job at this position to others."""

@@ -191,6 +191,8 @@ class Search:
             if text not in self._tried and place.urgency == urgency:
                 since = self._free_since.setdefault(text, _now())
                 yield since + self._idle.patience(position), position, place
+                if self._idle.may_be_alone:
+                    return
 
     def choose(self, *, will_wait: bool) -> Choice | None:
         """Return the place that the worker should take now. The caller must call `take`."""
