@@ -165,5 +165,7 @@ async def test_django_gets_the_kind_of_body_that_its_server_can_stream(kv: KV) -
         head = event_response(RequestFactory().head("/"), sync.Stream(blocking, "s"))
         assert await asyncio.to_thread(next, iter(head), None) is None
     assert event_response(asgi, Stream(kv, "s")).is_async
+    head = event_response(AsyncRequestFactory().head("/"), Stream(kv, "s"))
+    assert not await anext(aiter(head), b"")
     with pytest.raises(InvalidArgument, match="blocking Stream"):
         event_response(wsgi, Stream(kv, "s"))

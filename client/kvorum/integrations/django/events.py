@@ -1,5 +1,6 @@
 """`event_response`: sends a stream as server-sent events, under WSGI and under ASGI."""
 
+from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Any
 
 from kvorum.durations import Duration
@@ -36,8 +37,10 @@ def event_response(
     body, headers = server_sent_events(
         stream, last_event_id, must_exist=must_exist, heartbeat=heartbeat
     )
-    if is_asgi:
-        body = aiter(body)
-    elif request.method == "HEAD":  # The server sends no heartbeats, so its thread would never end.
-        body = ()
-    return StreamingHttpResponse(body, headers=headers)
+    if request.method == "HEAD":  # An endless body would block a thread or the connection.
+        body = _nothing() if is_asgi else ()
+    return StreamingHttpResponse(aiter(body) if is_asgi else body, headers=headers)
+
+
+async def _nothing() -> AsyncIterator[bytes]:
+    yield b""
