@@ -226,6 +226,27 @@ async def test_a_reader_that_the_program_drops_frees_its_watch(kv: KV) -> None:
         gc.enable()
 
 
+async def test_a_cancelled_loop_frees_its_watch_although_the_error_is_kept(kv: KV) -> None:
+    stream, errors = Stream(kv, "s"), []
+    readers = [stream.read()]
+    assert await readers[0].next(timeout=0) is None
+    watch = weakref.ref(readers[0]._cursor._watch)
+
+    async def send() -> None:
+        try:
+            async for _ in readers.pop():
+                pass
+        except asyncio.CancelledError as error:
+            errors.append(error)
+
+    sending = asyncio.create_task(send())
+    await asyncio.sleep(0)
+    sending.cancel()
+    await sending
+    assert errors
+    assert watch() is None
+
+
 @pytest.mark.parametrize("timeout", ["1", True, float("nan")])
 async def test_a_wrong_timeout_is_refused(kv: KV, timeout: float) -> None:
     with pytest.raises(InvalidArgument, match="timeout"):

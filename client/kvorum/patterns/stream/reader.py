@@ -5,7 +5,9 @@ the event loop, a signal handler could interrupt it after the position has moved
 """
 
 import math
+from asyncio import CancelledError
 from copy import copy
+from traceback import clear_frames
 from typing import Self
 
 from kvorum.codecs import Codec
@@ -65,7 +67,14 @@ class StreamReader[T]:
 
     async def __anext__(self) -> StreamEntry[T]:
         if self._must_fetch(None):
-            await self._cursor.fetch(None)
+            try:
+                await self._cursor.fetch(None)
+            except CancelledError as error:
+                # Web frameworks keep this error in a cycle. Its frames would keep the watch of a
+                # cancelled loop open until the next garbage collection.
+                clear_frames(error.__traceback__)
+                del self
+                raise
         return self._take_in_loop(StopAsyncIteration)
 
     async def close(self) -> None:
