@@ -55,10 +55,10 @@ class StreamWriter[T]:
     Leaving the block stores all entries and ends the stream, so its readers finish. If the block
     raises, or its process dies, the readers get `StreamFailed` after the stored entries.
 
-    If an earlier writer has failed, entering the block deletes its entries and begins the stream
-    again, so a job can run again. A reader of the earlier attempt gets an error, and never an entry
-    of the new one. Entering the block raises `Conflict` while the stream has another writer, and
-    `StreamEnded` if a writer has completed it.
+    If an earlier writer has failed, entering the block deletes all entries, also those of
+    `Stream.append`, and begins the stream again. So a job can run again. A reader of the earlier
+    attempt gets an error, and never an entry of the new one. Entering the block raises `Conflict`
+    while the stream has another writer, and `StreamEnded` if a writer has completed it.
     """
 
     def __init__(
