@@ -227,6 +227,14 @@ def test_a_task_that_arrives_after_a_cancellation_returns(app: Celery, store: Sy
             connection.drain_events(timeout=0)
 
 
+def test_a_listener_ends_with_its_store(app: Celery) -> None:
+    with app.connection() as connection:
+        app.control.mailbox(connection).Node("w", channel=connection.default_channel).listen()
+        close_shared_stores()
+        with pytest.raises(kvorum.Closed):
+            connection.drain_events(timeout=WAIT_SECONDS)
+
+
 def test_only_workers_wait_through_an_outage(app: Celery, store: SyncKV) -> None:
     """The main process of a worker stores that a task has hit its time limit, or has expired."""
 

@@ -94,6 +94,16 @@ def test_a_serializer_writes_values_counters_and_sessions(serializer: Any) -> No
         assert (browser.get("/whoami").content, browser.session["visits"]) == (b"ann", 2)
 
 
+def test_a_serializer_that_needs_options_must_be_an_object() -> None:
+    class OfDjangoRedis(Signed):
+        def __init__(self, options: dict[str, Any]) -> None:
+            self.options = options
+
+    with pytest.raises(InvalidArgument, match="give an object"):
+        KvorumCache("memory:", {"OPTIONS": {"serializer": OfDjangoRedis}})
+    assert KvorumCache("memory:", {"OPTIONS": {"serializer": OfDjangoRedis({})}}).add("a", 1)
+
+
 def test_with_a_serializer_no_other_pickle_is_loaded() -> None:
     shared_store("memory:").put("django::1:a", RedisSerializer().dumps([1]), type="bytes")
     with pytest.raises(ValueError, match="signature"):

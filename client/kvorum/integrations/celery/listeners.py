@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
+from kvorum.errors import Closed
 from kvorum.integrations import STORE_IS_AWAY
 from kvorum.integrations.celery.routing import LISTENER_SECONDS, Binding
 from kvorum.kv import KV
@@ -42,13 +43,16 @@ class Listener:
 
     async def _follow(self, kv: KV, key: str, receive: Callable[[str], None]) -> None:
         while True:
-            with suppress(*STORE_IS_AWAY):
+            try:
                 async with kv.watch(key=key, since=self.since[key], type="text") as watch:
                     async for change in watch:
                         self.since[key] = change.revision
                         if change.entry is not None:
                             receive(change.entry.value)
-            await asyncio.sleep(_PAUSE_SECONDS)
+            except Closed:  # The store waits for the end of this task.
+                raise
+            except STORE_IS_AWAY:
+                await asyncio.sleep(_PAUSE_SECONDS)
 
     async def _renew(self, kv: KV) -> None:
         while True:

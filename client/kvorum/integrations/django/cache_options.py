@@ -82,7 +82,13 @@ def serializer_of(option: Any) -> Serializer:
     if option is None:
         return Serializer(dump, load)
     given = import_string(option) if isinstance(option, str) else option
-    serializer = given() if callable(given) else given
+    try:
+        serializer = given() if callable(given) else given
+    except TypeError as error:  # The classes of django-redis need their options.
+        raise InvalidArgument(
+            f'the "serializer" of a cache is created without arguments ({error}): give an object'
+            " instead of its class, such as JSONSerializer({})"
+        ) from error
     if not (hasattr(serializer, "dumps") and hasattr(serializer, "loads")):
         raise InvalidArgument('the "serializer" of a cache needs the methods dumps and loads')
 
