@@ -1,6 +1,7 @@
 """What a store asks of the nodes when its leader changes. All stores do this at the same moment."""
 
 import asyncio
+import socket
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
@@ -11,6 +12,7 @@ import pytest
 
 import kvorum
 from kvorum import KV
+from kvorum._base.platform.poller_socket import PollerSocket
 from kvorum._transport.cluster import known_node, leader_search
 from kvorum._transport.cluster.known_node import KnownNode
 from kvorum._transport.cluster.leader_search import LeaderSearch
@@ -334,3 +336,18 @@ print({kv.get("d").value for kv in stores[2:]})
 """
     printed = await asyncio.to_thread(run_program, beginning + program, target_of(nodes[0]))
     assert printed == ["True", "value of a", "value of b", "child {'value of c'}", "{'value of d'}"]
+
+
+def test_a_child_that_closes_the_socket_of_the_poller_leaves_that_of_its_parent_open(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """gRPC closes it in a child if another library had a channel at the fork."""
+    parents, writer = socket.socketpair()
+    with parents, writer:
+        inherited = PollerSocket(fileno=parents.dup().detach())
+        inherited._copy = parents
+        with monkeypatch.context() as in_child:
+            in_child.setattr("os.getpid", lambda: 0)
+            inherited.close()
+        writer.send(b"1")
+        assert parents.recv(1) == b"1"

@@ -34,6 +34,7 @@ class PollerSocket(SharedSocket):
         self._watching: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
         self._copy: _socket.socket | None = None
         """The thread waits on a copy, which stays valid when gRPC closes this socket."""
+        self._process_id = os.getpid()
 
     def recv(self, size: int, flags: int = 0, /) -> bytes:
         try:
@@ -43,6 +44,8 @@ class PollerSocket(SharedSocket):
 
     def close(self) -> None:
         super().close()
+        if os.getpid() != self._process_id:  # A shutdown would also end the socket of the parent.
+            return
         with self._lock, suppress(OSError):  # The thread may have closed the copy.
             if self._copy is not None:
                 self._copy.shutdown(_socket.SHUT_RD)
