@@ -241,14 +241,41 @@ async def test_a_site_that_always_saves_recovers_from_a_lost_login(site: Site) -
 
 
 @pytest.mark.parametrize("site", ["Django", "Flask"], indirect=True)
-async def test_a_double_click_on_the_first_step_of_a_login_gets_a_session(site: Site) -> None:
+@pytest.mark.parametrize("fields", [{}, {"pending": "ann"}], ids=["alone", "with a change"])
+@pytest.mark.parametrize("order", [[0, 1], [1, 0]])
+async def test_a_visitor_keeps_the_cart_after_a_double_click_on_a_new_id(
+    site: Site, fields: Fields, order: list[int]
+) -> None:
     browser = Browser(site)
     await browser.get(VIEWS["add to cart"])
-    steps = [["renew"], ["set", "pending", "ann"]]
-    lost, repeated = [(await site.begin(browser.cookie, steps))[1] for _ in range(2)]
-    await lost()
-    browser.receive(await repeated())
-    assert await browser.get([]) == {"pending": "ann"}
+    changes = [["set", *field] for field in fields.items()]
+    _, repeated = await site.begin(browser.cookie, [["renew"], *changes])
+    _, lost = await site.begin(browser.cookie, [["renew"], ["pause"], *changes])
+    answers = {number: await [lost, repeated][number]() for number in order}
+    browser.receive(answers[1])
+    assert await browser.get([]) == {"cart": ["pen"], **fields}
+
+
+@pytest.mark.parametrize("site", ["Django", "Flask"], indirect=True)
+@pytest.mark.parametrize(
+    ("steps", "expected"),
+    [
+        ([["renew"], ["set", "user", "bob"]], {"token": 1, "user": "bob"}),
+        ([["set", "user", "bob"], ["renew"]], {"token": 1, "user": "bob"}),
+        ([["end"]], {}),
+        ([["renew"], ["end"]], {}),
+        ([["clear"], ["set", "bye", 1], ["renew"]], {"bye": 1}),
+    ],
+)
+async def test_a_new_id_of_a_visitor_undoes_no_login_or_logout(
+    site: Site, steps: Steps, expected: Fields
+) -> None:
+    browser = Browser(site)
+    await browser.get([["set", "token", 1]])
+    _, renew = await site.begin(browser.cookie, [["renew"]])
+    await browser.get(steps)
+    browser.receive(await renew())
+    assert await browser.get([]) == expected
 
 
 async def test_an_object_without_an_id_is_refused_as_a_user(site: Site) -> None:

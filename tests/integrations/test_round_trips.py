@@ -147,7 +147,8 @@ CALLS: dict[str, dict[str, tuple[Callable[[Any], Any], str]]] = {
     "django_user": {
         "read": (lambda browser: browser.get("/whoami"), "get"),
         "write": (lambda browser: browser.get("/visit"), "get txn"),
-        "login": (lambda browser: browser.get("/log_in"), "get txn txn txn"),
+        # The new session, the record of its successor, the end of the old one, and the user.
+        "login": (lambda browser: browser.get("/log_in"), "get txn txn txn txn"),
         "logout": (lambda browser: browser.get("/log_out"), "delete"),
     },
     "django_visitor": {

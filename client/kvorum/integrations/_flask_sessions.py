@@ -3,7 +3,7 @@
 Flask-Session gets the session of the cookie when a request begins, and sets it when the request
 ends. `regenerate` deletes it in between, and the request then sets it with another key.
 
-    replaced:KEY        a user's session KEY as `regenerate` has found it; expires after a minute
+    replaced:KEY        the session KEY as `regenerate` has found it; expires after a minute
     successor:N:KEY     the records of _successors.py
 
 Without the first record, a second `regenerate` could not tell a double click from a logout.
@@ -24,7 +24,7 @@ from kvorum.errors import InvalidArgument, QuotaExceeded
 from kvorum.integrations._cache_store import CacheStore
 from kvorum.integrations._loaded_session import LoadedSession
 from kvorum.integrations._session_merge import Data, LoginFields
-from kvorum.integrations._successors import Successors
+from kvorum.integrations._successors import ENDED, Successors
 from kvorum.patterns.sessions import RETIRED_SECONDS
 
 _DEFAULT_PREFIX: Final = "session:"
@@ -144,8 +144,11 @@ class CookieSession:
             if not has_ended:
                 self._leave_cookie()
             return has_ended
-        if not self._logins.has_user(loaded.seen):
-            return self.take()
+        seen, own, logins = loaded.seen, _flask().session, self._logins
+        if not logins.has_user(seen) and (
+            logins.has_user(own) or not logins.keeps_a_field(seen, own)
+        ):
+            return self.take()  # The session of the visitor does not continue.
         # The record precedes the deletion, so a second `regenerate` always finds one of the two.
         record = f"replaced:{key}"
         if (value := self.store.get_one(key, is_session=True)) is not None:
@@ -168,19 +171,21 @@ class CookieSession:
     def _save_successor(
         self, loaded: LoadedSession, key: str, fields: Data, ttl: float | None
     ) -> bool:
-        moved = loaded.for_new_key(fields, self._taken)
+        seen, logins, taken = loaded.seen, self._logins, self._taken
+        is_visitor = not logins.has_user(seen)
+        if is_visitor and self._is_second and ENDED in self._successors.of(self.key):
+            taken = None  # The first request has logged in, or has ended the session.
+        moved = loaded.for_new_key(fields, taken)
         if moved is None or not self._put(key, moved, ttl):
             return False
-        seen, logins = loaded.seen, self._logins
         if logins.logs_in(seen, fields) or logins.logs_out(seen, fields):
-            if logins.has_user(seen):
-                self._successors.end(self.key)
+            self._successors.end(self.key)
             is_valid = True
         elif logins.has_user(moved):
             earlier = self._successors.add(self.key, key)
             is_valid = not earlier or self._successors.keep_the_user(earlier)
         else:
-            is_valid = not self._is_second
+            is_valid = is_visitor or not self._is_second
         if not is_valid:
             self.store.delete([key])
         return is_valid

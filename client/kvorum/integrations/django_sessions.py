@@ -16,6 +16,9 @@ the key, so this engine leaves such a cookie alone, until a request stores somet
 The records of _successors.py have these keys in the cache:
 
     django.contrib.sessions.successor.N.KEY     what has replaced KEY; N counts from 0
+
+For a session without a user, KEY ends with ".visitor". A logout does not follow these records,
+because the new key may become that of a login.
 """
 
 from contextlib import nullcontext
@@ -40,6 +43,7 @@ except ImportError as error:
     raise missing("django", error) from error
 
 _OUTAGE: Final = Outage("sessions")
+_VISITOR: Final = ".visitor"
 _USUAL_USER_FIELDS: Final = ("user", "user_id", "userId", "username")
 
 
@@ -51,7 +55,7 @@ class _Move(NamedTuple):
     taken: Data | None
     """The last fields. None if the session had ended."""
     number: int
-    """That of the record which names the new key. Only the session of a user has one."""
+    """That of the record which names the new key."""
 
 
 class _LeaveCookie:
@@ -213,7 +217,7 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
         self.create()
         new, successors = str(self._session_key), self._successors
         had_user = self._logins.has_user(loaded.seen)
-        number = len(successors.add(old, new)) if had_user else 0
+        number = len(successors.add(old if had_user else old + _VISITOR, new))
         taken = loaded.take()
         if taken is None and had_user:
             if successors.keep_the_user([one for one in successors.of(old) if one != new]):
@@ -224,12 +228,21 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
 
     def _save_moved(self, move: _Move, data: Data) -> bool:
         seen, taken = move.loaded.seen, move.taken
-        if self._logins.has_user(seen) and self._logins.logs_in(seen, data):
-            self._successors.withdraw(move.old, move.number)
+        if self._logins.has_user(seen):
+            if self._logins.logs_in(seen, data):
+                self._successors.withdraw(move.old, move.number)
+        elif taken is None and self._continues_as_visitor(move.old):
+            taken = seen
         fields = move.loaded.for_new_key(data, taken)
         return fields is not None and self._cache.replace(
             self.cache_key, fields, self.get_expiry_age()
         )
+
+    def _continues_as_visitor(self, old: str) -> bool:
+        """Whether another `cycle_key` has come first, and no login or logout has followed it."""
+        keys = (one for one in self._successors.of(old + _VISITOR) if one != self._session_key)
+        found = [self._cache.get(self.cache_key_prefix + key) for key in keys]
+        return any(found) and not any(map(self._logins.has_user, filter(None, found)))
 
     def _save_existing(self, data: Data) -> bool:
         """Return False if the session has ended. Otherwise, the cookie may repeat its key."""
