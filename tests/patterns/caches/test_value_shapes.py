@@ -1,7 +1,7 @@
 """Without an annotation, all callers get the classes of the result, or their base classes."""
 
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from decimal import Decimal
 from enum import Enum
@@ -18,6 +18,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from markupsafe import Markup
 from pydantic import TypeAdapter
+from werkzeug.datastructures import LanguageAccept
 
 import kvorum
 from kvorum import InvalidArgument, SyncKV
@@ -35,6 +36,10 @@ class Money(Decimal):
 
 
 class Names(frozenset[str]):
+    pass
+
+
+class Record(dict[str, object]):
     pass
 
 
@@ -136,8 +141,7 @@ def test_no_hit_differs_from_a_result_with_subclasses(store: SyncKV, value: obje
         ({HTTPStatus.OK: {Role.ADMIN}}, {200: {"admin"}}),
         ({Markup("<b>"): 1, Role.ADMIN: 2}, {Markup("<b>"): 1, "admin": 2}),
         (Rows([SafeString("<b>"), DriverId(int=1)]), [SafeString("<b>"), UUID(int=1)]),
-        (defaultdict(lambda: 7, a=Rows()), {"a": []}),
-        (defaultdict(None, {1: 2}), {1: 2}),
+        (Record(a=Rows()), {"a": []}),
         (
             TypeAdapter(datetime).validate_python("2030-01-01T00:00:00Z"),
             datetime(2030, 1, 1, tzinfo=UTC),
@@ -168,6 +172,23 @@ def test_a_dict_with_several_values_for_a_key_loses_none(store: SyncKV) -> None:
     for _ in range(2):
         page = cache.get_or_compute(number, lambda: {"query": MultiValueDict({"tag": ["a", "b"]})})
         assert dict(page["query"]) == {"tag": ["a", "b"]}
+
+
+@pytest.mark.parametrize(
+    ("value", "look_up", "expected"),
+    [
+        (defaultdict(Decimal, tea=Decimal(2)), lambda totals: totals["milk"], 0),
+        (defaultdict(lambda: defaultdict(int)), lambda totals: totals["may"]["tea"], 0),
+        (LanguageAccept([("de", 1)]), lambda languages: "de" in languages, True),
+    ],
+    ids=["Decimal", "nested", "werkzeug"],
+)
+def test_a_container_keeps_its_own_way_to_look_up_items(
+    store: SyncKV, value: object, look_up: Callable[[Any], object], expected: object
+) -> None:
+    cache, number = Cache(store, "results", ttl=60), next(NUMBERS)
+    for _ in range(2):
+        assert look_up(cache.get_or_compute(number, lambda: value)) == expected
 
 
 def test_a_fixed_offset_keeps_its_name(store: SyncKV) -> None:

@@ -10,7 +10,7 @@ each item. A single shape stands for all items. A mapping with other keys than t
 pairs. The classes are those of this file, so stored data never chooses which code runs.
 
 Libraries return their own subclasses of dict, list, str, int, float and UUID. These are stored as
-their base classes.
+their base classes, with the exceptions of `_base_of`.
 """
 
 from base64 import b64decode, b64encode
@@ -24,6 +24,8 @@ from itertools import repeat
 from typing import Any, Final
 from uuid import UUID
 from zoneinfo import ZoneInfo
+
+from kvorum.patterns.shared.read_only import PLAIN_TYPES
 
 type Shape = str | list[Any] | None
 
@@ -42,6 +44,7 @@ _TO_BASE: Final[dict[type, Callable[[Any], Any]]] = {
     float: float.__float__,
     UUID: lambda value: UUID(int=value.int),
 }
+_LOOKUPS: Final = ("__getitem__", "__contains__", "__missing__")
 _LEAVES: Final[dict[type, tuple[str, Callable[[Any], Any], Callable[[Any], Any]]]] = {
     Decimal: ("decimal", str, Decimal),
     UUID: ("uuid", str, UUID),
@@ -111,11 +114,16 @@ def _flatten_container(
 def _base_of(kind: type) -> type | None:
     """The class that can replace a subclass, if there is one.
 
-    A template would escape safe HTML as text. As a dict, the query of a request would keep only one
-    value of each key.
+    A template would escape safe HTML as text. A container that looks up items in its own way would
+    give other answers, such as only one value for a key of a `QueryDict`, or none for a missing key
+    of a `defaultdict`.
     """
-    bases = () if hasattr(kind, "__html__") or hasattr(kind, "getlist") else kind.__mro__
-    return next(filter(_TO_BASE.__contains__, bases), None)
+    bases = () if hasattr(kind, "__html__") else kind.__mro__
+    base = next(filter(_TO_BASE.__contains__, bases), None)
+    if base not in (dict, list) or kind in PLAIN_TYPES:
+        return base
+    is_alike = all(getattr(kind, name, None) is getattr(base, name, None) for name in _LOOKUPS)
+    return base if is_alike else None
 
 
 def _name_of_defaultdict(value: object) -> str | None:
