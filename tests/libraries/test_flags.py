@@ -64,7 +64,7 @@ PROGRAMS = {
         print(view())
         print(asyncio.run(async_view()))
         """,
-        ["{'checkout': True, 'reports': True}", "{'checkout': True, 'reports': False}"],
+        ["{'checkout': True, 'reports': True}", "{'checkout': True}"],
     ),
     "the client of OpenFeature": (
         """

@@ -190,13 +190,20 @@ async def test_a_value_fails_only_the_rule_that_cannot_compare_it(
             "new Set('a')": True,
             "Int32Array.of(7)": True,
             "{*[Symbol.iterator]() { yield 'a'; }}": True,
-            "{[Symbol.iterator]() { throw new Error('not loaded'); }}": False,
-            "['a'].values()": False,
             "new Map([['a', false]])": False,
             "Buffer.of(7)": False,
         }.items():
             check = f"flags.isEnabled(name, {{uid: 1, groups: {groups}}})"
             assert await ts(f"['all', 'group'].map((name) => {check})") == [True, matches], groups
+        await ts("flags.set('plan', {where: {groups: ['a'], plan: ['pro']}})")
+        for groups in (
+            "{[Symbol.iterator]() { throw new Error('not loaded'); }}",
+            "['a'].values()",
+            "{*[Symbol.iterator]() { yield {name: 'a'}; }}",
+        ):
+            check = f"flags.isEnabled(name, {{groups: {groups}}}, name !== 'all')"
+            checks = f"['all', 'plan', 'group'].map((name) => {check})"
+            assert await ts(checks) == [True, False, True], groups
 
 
 async def test_a_copy_is_loaded_again_if_its_history_is_gone(

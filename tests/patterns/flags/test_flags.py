@@ -447,24 +447,22 @@ class Unloaded(UserList[str]):
 
 
 @pytest.mark.parametrize(
-    ("groups", "matches", "warnings"),
+    ("groups", "matches"),
     [
-        ({"a": 1}.keys(), True, 0),
-        ({1: "a"}.values(), True, 0),
-        (deque("ab"), True, 0),
-        (range(9), True, 0),
-        (deque("b"), False, 0),
-        ({"a": False}, False, 0),
-        (object(), False, 0),
-        (b"\7", False, 0),
-        (UserString("ab"), False, 1),
-        (iter("a"), False, 1),
-        (Unloaded("a"), False, 1),
+        ({"a": 1}.keys(), True),
+        ({1: "a"}.values(), True),
+        (deque("ab"), True),
+        (deque([object(), "a"]), True),
+        (range(9), True),
+        (deque("b"), False),
+        ({"a": False}, False),
+        (object(), False),
+        (b"\7", False),
     ],
     ids=lambda value: type(value).__name__,
 )
 async def test_a_value_fails_only_the_rule_that_cannot_compare_it(
-    memory: KV, caplog: pytest.LogCaptureFixture, groups: object, matches: bool, warnings: int
+    memory: KV, caplog: pytest.LogCaptureFixture, groups: object, matches: bool
 ) -> None:
     warn_once.cache_clear()
     flags, where = FeatureFlags(memory), {"groups": ["a", 7]}
@@ -472,7 +470,30 @@ async def test_a_value_fails_only_the_rule_that_cannot_compare_it(
     await flags.set("group", where=where)
     for _ in range(2):
         assert flags.evaluate_all({"uid": 1, "groups": groups}) == {"all": True, "group": matches}
-    assert len(caplog.messages) == warnings
+    assert not caplog.messages
+
+
+@pytest.mark.parametrize(
+    "groups",
+    [UserString("ab"), iter("a"), Unloaded("a"), deque([object()])],
+    ids=lambda value: type(value).__name__,
+)
+async def test_an_unreadable_attribute_is_an_error_only_if_it_would_decide(
+    memory: KV, groups: object
+) -> None:
+    flags, where = FeatureFlags(memory), {"groups": ["a"]}
+    await flags.set("all", percentage=100, where=where)
+    await flags.set("listed", users=["ann"], where=where)
+    await flags.set("other plan", where=where | {"plan": ["pro"]})
+    await flags.set("off", where=where, enabled=False)
+    await flags.set("group", where=where | {"plan": ["free"]})
+    context = {"user_id": "ann", "groups": groups, "plan": "free"}
+    decided = {"all": True, "listed": True, "other plan": False, "off": False}
+    assert flags.evaluate_all(context) == decided
+    with pytest.raises(InvalidArgument, match=r"'groups'.*pass a list"):
+        flags.is_enabled("group", context)
+    for default in True, False:
+        assert flags.is_enabled("group", context, default=default) is default
 
 
 async def test_a_context_needs_no_user(memory: KV) -> None:

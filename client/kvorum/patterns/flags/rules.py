@@ -7,6 +7,7 @@ The first rule that applies decides:
    A collection matches if one of its elements does. Integers and UUIDs are compared as text, and an
    enum by its value. Unless the context has such an attribute, `user_id` and `userId` in `where`
    mean the id of the user. A value that cannot be compared, such as a dict, fails only this rule.
+   A collection that cannot be read raises `UnfitContext` if the result depends on it.
 3. The flag is on for a percentage of the users: for none at 0, for all at 100, and otherwise for
    those whose bucket is below the percentage. A higher percentage therefore keeps the flag on for
    all previous users. Between 0 and 100, the flag is off for an unknown user.
@@ -21,7 +22,6 @@ gets the first variant by name that has a weight.
 """
 
 import json
-import logging
 from collections.abc import Iterable, Mapping, Sized
 from collections.abc import Set as AbstractSet
 from copy import deepcopy
@@ -36,9 +36,6 @@ from uuid import UUID
 from kvorum import keys
 from kvorum.codecs import JSON
 from kvorum.errors import DecodeError, InvalidArgument
-from kvorum.patterns.shared.mistakes import warn_once
-
-_logger: Final = logging.getLogger(__package__)
 
 BUCKETS: Final = 1_000_000
 MAX_WEIGHT: Final = 1_000_000_000
@@ -134,12 +131,20 @@ class _AttributeRule:
 
     def matches(self, attributes: Mapping[str, Any], user: str | None = None) -> bool:
         """Whether the attributes and the user match `where`. An empty `where` matches nothing."""
-        return bool(self.where) and all(
-            _has_one_of(name, attributes[name], values)
-            if name in attributes
-            else name in USER_ID_NAMES and bool(user) and (False, user) in values
-            for name, values in self._sets.items()
-        )
+        problem = ""
+        for name, values in self._sets.items():
+            try:
+                if not (
+                    _has_one_of(name, attributes[name], values)
+                    if name in attributes
+                    else name in USER_ID_NAMES and user and (False, user) in values
+                ):
+                    return False
+            except UnfitContext as error:  # A further attribute may still decide.
+                problem = error.message
+        if problem:
+            raise UnfitContext(problem)
+        return bool(self.where)
 
     @cached_property
     def _sets(self) -> Mapping[str, frozenset[_Comparable]]:
@@ -338,17 +343,23 @@ def decide(flag: Flag, context: Context) -> Decision:
     user: Any = context.user_id or None  # It is text here.
     bucket, point = (None, 0.0) if user is None else _bucket_and_point(flag.salt, user)
     is_targeted = bool(flag.users or flag.where)
+    is_in_share = flag.percentage == 100 or (
+        bucket is not None and bucket < flag.percentage * (BUCKETS / 100)
+    )
+    try:
+        is_match = flag.enabled and (user in flag.users or flag.matches(context.attributes, user))
+    except UnfitContext:
+        if not is_in_share:
+            raise
+        is_match = False
     if not flag.enabled:
         enabled, reason = False, Reason.DISABLED
-    elif user in flag.users or flag.matches(context.attributes, user):
+    elif is_match:
         enabled, reason = True, Reason.TARGETING_MATCH
     elif flag.percentage in (0, 100):
-        enabled = flag.percentage == 100
-        reason = Reason.DEFAULT if is_targeted else Reason.STATIC
-    elif bucket is None:
-        enabled, reason = False, Reason.DEFAULT
+        enabled, reason = is_in_share, Reason.DEFAULT if is_targeted else Reason.STATIC
     else:
-        enabled, reason = bucket < flag.percentage * (BUCKETS / 100), Reason.SPLIT
+        enabled, reason = is_in_share, Reason.DEFAULT if bucket is None else Reason.SPLIT
     if not flag.variants:
         return Decision(enabled, "on" if enabled else "off", enabled, reason, bucket)
     if not enabled:
@@ -440,7 +451,13 @@ def _has_one_of(name: str, attribute: Any, values: frozenset[_Comparable]) -> bo
         attribute, Iterable
     ):
         return _is_among(attribute, values)
-    return any(_is_among(element, values) for element in _elements(name, attribute))
+    elements = _elements(name, attribute)
+    if any(_is_among(element, values) for element in elements):
+        return True
+    for element in elements:
+        if not isinstance(_as_scalar(element), Scalar):  # such as the models of a query set
+            raise _unreadable(name, f"it contains a {type(element).__name__}")
+    return False
 
 
 def _elements(name: str, attribute: Iterable[object]) -> list[object]:
@@ -451,9 +468,14 @@ def _elements(name: str, attribute: Iterable[object]) -> list[object]:
             return list(attribute)
     except Exception as error:  # noqa: BLE001 - a query set fails in an async view, for example
         reason = f"reading it has raised {type(error).__name__}"
-    message = "no rule of a flag can match the attribute %r, because %s: pass a list or text"
-    warn_once(_logger, message, name, reason)
-    return []
+    raise _unreadable(name, reason)
+
+
+def _unreadable(name: str, reason: str) -> UnfitContext:
+    return UnfitContext(
+        f"no rule can match the attribute {name!r} of the context, because {reason}: pass a list "
+        "of texts or numbers, or one such value"
+    )
 
 
 def _is_among(given: object, values: frozenset[_Comparable]) -> bool:

@@ -37,9 +37,6 @@ const NAMES_OF_IDS = /^(userid|user|uid|id|targetingkey)$/i;
 /** The context is valid, but the present rules of a flag cannot be applied to it. */
 export class UnfitContext extends TypeError {}
 
-/** Each check would repeat a warning. */
-const warned = new Set<string>();
-
 /** The default set is "flag". */
 type InSet = [set?: string, options?: CallOptions];
 
@@ -192,16 +189,25 @@ export function evaluate(flag: Flag, userId?: UserId, attributes: Context = {}) 
   const user = textOf(userId);
   const matches = ([name, values]: [string, Scalar[]]) =>
     USER_ID_NAMES.includes(name) && attributes?.[name] === undefined
-      ? !!user && hasOneOf(name, user, values)
-      : hasOneOf(name, attributes?.[name], values);
+      ? !!user && isAmong(user, values)
+      : hasOneOf(attributes?.[name], values);
   const hash = user ? hashOf(`${flag.salt}\0${user}`) : undefined;
   const bucket = hash && Number(hash.readBigUInt64BE(0) % 1_000_000n);
-  const rules = Object.entries(flag.where);
+  const matchesAll = (rules: [string, Scalar[]][]) => {
+    const results = rules.map(matches);
+    if (!rules.length || results.includes(false)) return false;
+    const [name] = rules[results.indexOf(undefined)] ?? [];
+    if (name === undefined) return true;
+    throw new UnfitContext(
+      `no rule can match the attribute "${name}": convert it to an array of texts or numbers`,
+    );
+  };
+  // `where` comes last, so that an unreadable attribute is an error only if it would decide.
   const enabled =
     flag.enabled &&
     (flag.users.includes(user) ||
-      (rules.length > 0 && rules.every(matches)) ||
-      (bucket === undefined ? flag.percentage === 100 : bucket < flag.percentage * 10_000));
+      (bucket === undefined ? flag.percentage === 100 : bucket < flag.percentage * 10_000) ||
+      matchesAll(Object.entries(flag.where)));
   const point = hash ? Number(hash.readBigUInt64BE(8)) / 2 ** 64 : 0;
   const variant = enabled ? variantAt(flag, point) : undefined;
   return { enabled, bucket, variant, value: variant && flag.variants[variant] };
@@ -236,23 +242,22 @@ function isAmong(given: unknown, values: unknown[]): boolean {
   return Number.isSafeInteger(number) && `${number}` === one && values.includes(number);
 }
 
-/** A value that cannot be compared fails only its rule, because an operator can add one any time. */
-function hasOneOf(name: string, attribute: any, values: Scalar[]): boolean {
+/** Returns undefined for a collection that cannot be read. */
+function hasOneOf(attribute: any, values: Scalar[]): boolean | undefined {
   const isList =
     typeof attribute === "object" &&
     attribute?.[Symbol.iterator] &&
     !["Map", "String", "Uint8Array"].includes(typeOf(attribute));
   if (!isList) return isAmong(attribute, values);
+  if (attribute.next) return undefined; // An iterator would be used up by the first check.
   try {
-    // An iterator would be used up by the first check.
-    if (!attribute.next) return [...attribute].some((one) => isAmong(one, values));
+    const elements = [...attribute];
+    if (elements.some((one) => isAmong(one, values))) return true;
+    const isPlain = Array.isArray(attribute) || attribute instanceof Set;
+    return isPlain || !elements.some((one) => one && typeof one === "object") ? false : undefined;
   } catch {
-    // The collection of an ORM throws if it is not loaded.
+    return undefined; // The collection of an ORM throws if it is not loaded.
   }
-  const message = `no rule of a flag can match the attribute "${name}": convert it to an array`;
-  if (!warned.has(message)) process.emitWarning(message);
-  warned.add(message);
-  return false;
 }
 
 function variantAt({ variants, weights }: Flag, point: number): string | undefined {
