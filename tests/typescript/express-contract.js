@@ -256,6 +256,19 @@ test("a store without userField refuses the first request that stores something"
   assert.equal(mock.callCount(), 1);
 });
 
+test("a program that stores the user of Passport itself must name the field", async (context) => {
+  context.mock.method(process, "emitWarning", () => {});
+  const visit = await browserOf(context, { store: expressStore(session, kv), resave: false });
+  const behindPassport = (user, fields) => (data, request) => {
+    Object.assign(request, { logIn() {}, user });
+    Object.assign(data, fields);
+  };
+  await visit(behindPassport(undefined, { username: "as typed into the form" }));
+  await assert.rejects(visit(behindPassport({ id: 1 }, { userId: 1 })), /userField: "userId"/);
+  await visit((data) => assert.equal(data.userId, undefined));
+  await visit(behindPassport({ id: 1 }, { userId: 1, passport: { user: 1 } }));
+});
+
 test("an object without an ID is refused as a user", async () => {
   const data = { cookie: cookieOf(HOUR), passport: { user: { email: "olga@example.org" } } };
   await assert.rejects(promisify(stores.userField.set)("a", data), /"passport.user.email"/);

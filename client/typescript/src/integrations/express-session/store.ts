@@ -32,6 +32,7 @@ type Request = {
   res?: ServerResponse;
   /** Passport adds this method. */
   logIn?: unknown;
+  user?: unknown;
 };
 /** A request with a cookie. */
 type Visit = {
@@ -58,7 +59,8 @@ type Seen = { id: string; value: Buffer; revision: bigint; user: string };
 const NEEDS_USER_FIELD =
   "the sessions of Express need the field that holds the user, or a slow request could pass a right " +
   'to the next user: write expressStore(session, kv, { userField: "userId" }) with the name of your ' +
-  "field. If nobody logs in, pass userField: false. Behind the middleware of Passport, no option is needed";
+  "field. If nobody logs in, pass userField: false. Behind the middleware of Passport, its own logins need no option";
+const USUAL_USER_FIELDS = ["user", "user_id", "userId", "username"];
 
 const STORE = options({
   /** The beginning of the keys is `expiring:NAME:`. The default is "sessions". */
@@ -141,8 +143,9 @@ class Sessions {
     sessionStore: string;
   };
   private readonly logins: LoginFields;
-  /** The application has given `userField`, or a request has shown that it uses Passport. */
-  private knowsUser: boolean;
+  /** The application has not given `userField`. */
+  private readonly needsPassport: boolean;
+  private hasSeenPassport = false;
 
   constructor(
     private readonly kv: Kvorum,
@@ -151,7 +154,7 @@ class Sessions {
     const { name = "sessions", ttlMs = 86_400_000, userField, sessionStore = "session" } = given;
     this.options = { name, ttlMs, userField: userField || "", sessionStore };
     this.logins = new LoginFields(given.loginFields, userField ?? "passport.user");
-    this.knowsUser = userField !== undefined;
+    this.needsPassport = userField === undefined;
     this.successors = new Successors(kv, name);
     if (userField) for (const one of [name, sessionStore]) kv.checkPattern(one);
   }
@@ -165,7 +168,7 @@ class Sessions {
     this.visits.set(request, visit);
     if (visit) this.hold(request, visit, generate);
     // express-session reports the error of a save only after it has sent the status 200.
-    if (response && (!this.knowsUser || this.options.userField))
+    if (response && (this.needsPassport || this.options.userField))
       guardResponse(response, () => this.refusalOf(request));
     return visit;
   }
@@ -194,8 +197,12 @@ class Sessions {
   /** A request that stores nothing passes, because it may not have reached Passport's middleware. */
   private lacksUserField(session: Session): boolean {
     const request = session.req as Request | undefined;
-    this.knowsUser ||= !!(session.passport || request?.logIn);
-    return !this.knowsUser && !!request && hasChanges(this.seen.get(session), session);
+    this.hasSeenPassport ||= !!(session.passport || request?.logIn);
+    if (!this.needsPassport || !request) return false;
+    // With `session: false`, Passport only checks the credentials, and the program stores the user.
+    const hasOwnLogin =
+      !!request.user && !session.passport && USUAL_USER_FIELDS.some((name) => session[name]);
+    return (hasOwnLogin || !this.hasSeenPassport) && hasChanges(this.seen.get(session), session);
   }
 
   private hold(request: Request, visit: Visit, generate: Generate): void {
