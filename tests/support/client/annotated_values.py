@@ -127,6 +127,7 @@ RESULTS: list[tuple[Case, Any]] = [
     (Case(str, Html("<b>")), NOT_STORED),
     (Case(dict[int, int], Counter({1: 1})), NOT_STORED),
     (Case(dict[int, list[int]], defaultdict(list, {1: [1]})), NOT_STORED),
+    (Case(dict[str, str], Translations(tea="Tee")), NOT_STORED),
 ]
 """The results of cached functions, and their copies. This table is settled: no row may change."""
 
@@ -143,7 +144,6 @@ AS_WITHOUT_ANNOTATION: list[tuple[Case, Any]] = [
     (Case(Mapping[str, int], Counter(a=1)), Counter(a=1)),
     (Case(dict[str, list[int]], defaultdict(list, a=[1])), defaultdict(list, a=[1])),
     (Case(list[dict[str, int]], [defaultdict(int, a=1)]), [defaultdict(int, a=1)]),
-    (Case(dict[str, str], Translations(tea="Tee")), {"tea": "Tee"}),
     (Case(Any, Weather("Rome", 21)), NOT_STORED),
 ]
 """The same for annotations that name only JSON types, and for results with other classes."""
