@@ -241,6 +241,17 @@ async def test_a_writer_begins_a_failed_stream_again(
             await ts(TAKE, name="s", after=old.id, count=1)
 
 
+async def test_a_writer_never_deletes_the_entries_of_append(
+    example: Path, node: SecuredNode
+) -> None:
+    async with both(example, node) as (kv, ts):
+        await Stream(kv, "s").append("question")
+        await ts("await (await new Stream(kv, 's').writer()).abort()")
+        with pytest.raises(Thrown, match=r"(?s)(?=.*STREAM_ENDED).*delete the stream first"):
+            await ts("new Stream(kv, 's').write((out) => out.append('new'))")
+        assert [entry.value for entry in await Stream(kv, "s").last(9)] == ["question"]
+
+
 async def test_close_lets_the_stream_of_a_writer_fail(example: Path, node: SecuredNode) -> None:
     async with both(example, node) as (kv, ts):
         await ts("void (await new Stream(kv, 's').writer({leaseMs: 3_600_000}))")

@@ -62,6 +62,8 @@ def append(run: Run, request: AppendOperation, result: OperationResult) -> None:
         raise Failed(OperationError.STREAM_ENDED)
     if request.status == AppendOperation.ENDED and state["status"] != "writing":
         raise Failed(OperationError.NOT_A_STREAM)
+    is_of_writer = not state["last"] or (current is not None and current.metadata == b"writer")
+    marks = run.command.marks_writers and request.status == AppendOperation.WRITING
     for value in request.values:
         state["last"] += 1
         name = entry_key(prefix, state["last"])
@@ -77,7 +79,8 @@ def append(run: Run, request: AppendOperation, result: OperationResult) -> None:
     kept = current.expire_time_ms if current and not run.command.appends_set_expiry else 0
     expires = run.after(request.ttl_ms) or kept
     value = json.dumps(state, separators=(",", ":")).encode()
-    run.write(key, current, Cell(value, 0, 0, 0, expires, 0, b"", ()))
+    metadata = b"writer" if marks and is_of_writer else b""
+    run.write(key, current, Cell(value, 0, 0, 0, expires, 0, metadata, ()))
     run.has_appended = True
     result.append.SetInParent()
     result.append.last = state["last"]

@@ -12,7 +12,7 @@ from kvorum_node.access.audit import Action
 from kvorum_node.access.permissions import Permissions
 from kvorum_node.budget import Reservation
 from kvorum_node.requests import limiter_keys
-from kvorumpb.v1.command_pb2 import Command, CommandBatch, Operation, Transaction
+from kvorumpb.v1.command_pb2 import AppendOperation, Command, CommandBatch, Operation, Transaction
 from kvorumpb.v1.kv_pb2 import (
     LEASE,
     LINEARIZABLE,
@@ -135,6 +135,11 @@ def _command_of(
 def appends_without_ttl(operations: list[Operation]) -> bool:
     """Whether Command.appends_set_expiry has an effect on the operations."""
     return any(one.HasField("append") and not one.append.ttl_ms for one in operations)
+
+
+def appends_as_writer(operations: list[Operation]) -> bool:
+    """Whether Command.marks_writers has an effect on the operations."""
+    return any(one.append.status == AppendOperation.WRITING for one in operations)
 
 
 def restrict_leases(command: Command, allowed: Permissions) -> bool:

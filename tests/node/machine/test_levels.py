@@ -67,7 +67,7 @@ ADDED = {
         "AppendOperation": "prefix values ttl_ms max_length status",
         "Status": "WRITING ENDED",
     },
-    levels.STREAM_EXPIRY: {"Command": "appends_set_expiry", "Sweep": "streams_last"},
+    levels.STREAM_EXPIRY: {"Command": "appends_set_expiry marks_writers", "Sweep": "streams_last"},
 }
 LEVELS = {
     f"{message}.{name}": level

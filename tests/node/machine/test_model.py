@@ -414,7 +414,11 @@ class Comparison(RuleBasedStateMachine):
     ) -> None:
         """Append to streams, of which a sweep may have deleted a part."""
         some = [
-            Command(transaction=Transaction(operations=branch), appends_set_expiry=is_new)
+            Command(
+                transaction=Transaction(operations=branch),
+                appends_set_expiry=is_new,
+                marks_writers=is_new,
+            )
             for branch in branches
         ]
         self.apply([Command(sweep=Sweep(limit=swept, streams_last=is_new)), *some], passed_ms)

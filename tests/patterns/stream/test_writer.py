@@ -126,6 +126,33 @@ async def test_a_writer_begins_a_failed_stream_again(
     assert len(await kv.list()) == 3
 
 
+@pytest.mark.parametrize("when", ["first", "after create", "during the block"])
+@pytest.mark.parametrize("max_length", [None, 2])
+async def test_a_writer_never_deletes_the_entries_of_append(
+    kv: KV, when: str, max_length: int | None
+) -> None:
+    stream = Stream(kv, "s", max_length=max_length)
+    if when == "after create":
+        await stream.create()
+    if when != "during the block":
+        await stream.append("hello")
+        await stream.append("question")
+    with suppress(ZeroDivisionError):
+        async with stream.writer() as out:
+            if when == "during the block":
+                await stream.append("question")
+            await out.append("half")
+            raise ZeroDivisionError
+    with pytest.raises(StreamEnded, match="delete the stream first"):
+        await stream.writer().__aenter__()
+    assert [entry.value for entry in await stream.last(2)] == ["question", "half"]
+    await stream.delete()
+    await fail_after(stream, range(5))
+    async with stream.writer() as out:
+        await out.append("answer")
+    assert [entry.value async for entry in stream.read()] == ["answer"]
+
+
 @pytest.mark.parametrize("must_exist", [False, True])
 async def test_a_reader_notices_a_writer_that_replaces_an_expired_one(
     kv: KV, must_exist: bool

@@ -18,6 +18,8 @@ from kvorum.kv import KV
 ROOT: Final = "stream:"
 OWNER: Final = "owner"
 STATE: Final = "state"
+ONLY_OF_WRITER: Final = b"writer"
+"""The metadata of the state while all entries are from the writer."""
 
 type Status = Literal["open", "writing", "ended", "failed"]
 

@@ -159,7 +159,7 @@ class Stream[T]:
     def writer(self, *, lease: Duration = 30) -> StreamWriter[T]:
         """Return a writer, whose `async with` block appends the remaining entries of the stream.
 
-        If an earlier writer has failed, the block deletes all entries, and begins the stream again.
+        If an earlier writer has failed, the block deletes its entries, and begins the stream again.
         If the process dies or cannot reach the store, readers learn of it after `lease`.
         """
         seconds = to_seconds(to_milliseconds("lease", lease))

@@ -27,6 +27,7 @@ from kvorum.errors import (
 from kvorum.kv import KV
 from kvorum.patterns.shared.leases import Lease
 from kvorum.patterns.stream.layout import (
+    ONLY_OF_WRITER,
     OWNER,
     STATE,
     entry_key,
@@ -55,10 +56,11 @@ class StreamWriter[T]:
     Leaving the block stores all entries and ends the stream, so its readers finish. If the block
     raises, or its process dies, the readers get `StreamFailed` after the stored entries.
 
-    If an earlier writer has failed, entering the block deletes all entries, also those of
-    `Stream.append`, and begins the stream again. So a job can run again. A reader of the earlier
-    attempt gets an error, and never an entry of the new one. Entering the block raises `Conflict`
-    while the stream has another writer, and `StreamEnded` if a writer has completed it.
+    If an earlier writer has failed, entering the block deletes its entries, and begins the stream
+    again. So a job can run again. A reader of the earlier attempt gets an error, and never an entry
+    of the new one. Entering the block raises `Conflict` while the stream has another writer. It
+    raises `StreamEnded` if a writer has completed the stream, or if a failed stream also has
+    entries of `Stream.append`.
     """
 
     def __init__(
@@ -146,6 +148,12 @@ class StreamWriter[T]:
                 if status == "ended":
                     raise
                 if state is not None and status == "failed":
+                    if state.metadata != ONLY_OF_WRITER:
+                        raise StreamEnded(
+                            f"the writer of the stream {self._name!r:.80} has failed, and a new"
+                            " beginning could delete entries of `append`: delete the stream first,"
+                            " or give each writer its own stream"
+                        ) from None
                     with suppress(Conflict):  # Another writer was faster.
                         await self._replace(state)
             else:
@@ -179,7 +187,9 @@ class StreamWriter[T]:
                 values, self._unsent, self._unsent_bytes = self._unsent, [], 0
                 self._has_room.set()
                 change = self._kv.atomic()
-                change.append(self._prefix, *values, **self._options, type="bytes")
+                change.append(
+                    self._prefix, *values, **self._options, status="writing", type="bytes"
+                )
                 await self._commit(change, lease)
         except asyncio.CancelledError:
             self._error = StreamFailed(f"a commit to the stream {self._name!r:.80} was cancelled")

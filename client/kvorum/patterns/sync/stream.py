@@ -96,10 +96,11 @@ class StreamWriter[T]:
     Leaving the block stores all entries and ends the stream, so its readers finish. If the block
     raises, or its process dies, the readers get `StreamFailed` after the stored entries.
 
-    If an earlier writer has failed, entering the block deletes all entries, also those of
-    `Stream.append`, and begins the stream again. So a job can run again. A reader of the earlier
-    attempt gets an error, and never an entry of the new one. Entering the block raises `Conflict`
-    while the stream has another writer, and `StreamEnded` if a writer has completed it.
+    If an earlier writer has failed, entering the block deletes its entries, and begins the stream
+    again. So a job can run again. A reader of the earlier attempt gets an error, and never an entry
+    of the new one. Entering the block raises `Conflict` while the stream has another writer. It
+    raises `StreamEnded` if a writer has completed the stream, or if a failed stream also has
+    entries of `Stream.append`.
     """
 
     def __init__(self, inner: asynchronous.StreamWriter[T], kv: SyncKV) -> None:
@@ -225,7 +226,7 @@ class Stream[T]:
     def writer(self, *, lease: Duration = 30) -> StreamWriter[T]:
         """Return a writer, whose `with` block appends the remaining entries of the stream.
 
-        If an earlier writer has failed, the block deletes all entries, and begins the stream again.
+        If an earlier writer has failed, the block deletes its entries, and begins the stream again.
         If the process dies or cannot reach the store, readers learn of it after `lease`.
         """
         return StreamWriter(self._inner.writer(lease=lease), self._kv)

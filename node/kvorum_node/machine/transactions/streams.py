@@ -23,6 +23,9 @@ from kvorumpb.v1.command_pb2 import AppendOperation, AppendResult, OperationErro
 
 STATE: Final = b"state"
 _OWNER: Final = b"owner"
+_ONLY_OF_WRITER: Final = b"writer"
+"""The metadata of a state whose entries are all from its writer, so that the next one may delete
+them after a failure."""
 
 _STATE_VALUE: Final = re.compile(
     rb'\{"first":([1-9][0-9]{0,17}),"last":([0-9]{1,18}),"status":"(open|writing|ended)"\}'
@@ -43,6 +46,8 @@ def append(request: AppendOperation, view: TransactionView, result: AppendResult
     if (current := view.read(key)) is None:
         yield from _delete_expired(key, view)
     first, last, status = _State() if current is None else _open_state(key, current, view)
+    has_others = current is not None and last > 0 and current.metadata != _ONLY_OF_WRITER
+    is_of_writer = request.status == AppendOperation.WRITING and not has_others
     if request.status:
         if request.status not in _STATUSES:
             raise UnknownInstruction(f"the status {request.status} of a stream")
@@ -65,6 +70,7 @@ def append(request: AppendOperation, view: TransactionView, result: AppendResult
                 break
             first += 1
             yield
+    marks = view.command is not None and view.command.marks_writers
     sets_expiry = view.command is not None and view.command.appends_set_expiry
     expire_time_ms = 0 if current is None or sets_expiry else current.expire_time_ms
     view.write(
@@ -72,6 +78,7 @@ def append(request: AppendOperation, view: TransactionView, result: AppendResult
         b'{"first":%d,"last":%d,"status":"%b"}' % (first, last, status),
         current=current,
         expire_time_ms=view.expire_after(request.ttl_ms) or expire_time_ms,
+        metadata=_ONLY_OF_WRITER if marks and is_of_writer else b"",
     )
     view.appended = (view.appended or 0) + len(values)
     result.SetInParent()

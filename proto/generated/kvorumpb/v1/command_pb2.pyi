@@ -87,6 +87,7 @@ class Command(_message.Message):
     SHORT_SEARCHES_FIELD_NUMBER: _builtins.int
     GUARDS_RECORDS_FIELD_NUMBER: _builtins.int
     APPENDS_SET_EXPIRY_FIELD_NUMBER: _builtins.int
+    MARKS_WRITERS_FIELD_NUMBER: _builtins.int
     client_id: _builtins.int
     """As in Origin (kv.proto). A write with the client_id 0 is applied as often as it is in the
     log.
@@ -102,6 +103,8 @@ class Command(_message.Message):
     """A put can fail with RECORD_OF_COLLECTION. Feature level 9."""
     appends_set_expiry: _builtins.bool
     """An append without `ttl_ms` removes the expiry time of its stream. Feature level 10."""
+    marks_writers: _builtins.bool
+    """An append with the status WRITING can mark the state of its stream. Feature level 10."""
     @_builtins.property
     def transaction(self) -> Global___Transaction: ...
     @_builtins.property
@@ -145,10 +148,11 @@ class Command(_message.Message):
         short_searches: _builtins.bool = ...,
         guards_records: _builtins.bool = ...,
         appends_set_expiry: _builtins.bool = ...,
+        marks_writers: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "compaction", b"compaction", "register_client", b"register_client", "set_access", b"set_access", "set_catalogue", b"set_catalogue", "set_feature_level", b"set_feature_level", "sweep", b"sweep", "transaction", b"transaction", "verdict", b"verdict", "verification", b"verification", "writable", b"writable"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged", b"acknowledged", "appends_set_expiry", b"appends_set_expiry", "client_id", b"client_id", "command", b"command", "compaction", b"compaction", "guards_records", b"guards_records", "register_client", b"register_client", "sequence", b"sequence", "set_access", b"set_access", "set_catalogue", b"set_catalogue", "set_feature_level", b"set_feature_level", "short_searches", b"short_searches", "sweep", b"sweep", "transaction", b"transaction", "verdict", b"verdict", "verification", b"verification", "writable", b"writable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged", b"acknowledged", "appends_set_expiry", b"appends_set_expiry", "client_id", b"client_id", "command", b"command", "compaction", b"compaction", "guards_records", b"guards_records", "marks_writers", b"marks_writers", "register_client", b"register_client", "sequence", b"sequence", "set_access", b"set_access", "set_catalogue", b"set_catalogue", "set_feature_level", b"set_feature_level", "short_searches", b"short_searches", "sweep", b"sweep", "transaction", b"transaction", "verdict", b"verdict", "verification", b"verification", "writable", b"writable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["transaction", "register_client", "sweep", "compaction", "verification", "verdict", "set_access", "set_feature_level", "set_catalogue"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
@@ -892,6 +896,8 @@ class AppendOperation(_message.Message):
         WRITING: AppendOperation._Status.ValueType  # 1
         """The stream accepts entries only while the record "owner" exists. Put that record with a TTL
         after this operation, and renew it. Readers then notice if its writer has died.
+        While all entries were added with this status, the state has the metadata "writer". Below
+        feature level 10, it never has.
         """
         ENDED: AppendOperation._Status.ValueType  # 2
         """The stream is complete, and accepts no further entries. It must have the status WRITING.
@@ -903,6 +909,8 @@ class AppendOperation(_message.Message):
     WRITING: AppendOperation.Status.ValueType  # 1
     """The stream accepts entries only while the record "owner" exists. Put that record with a TTL
     after this operation, and renew it. Readers then notice if its writer has died.
+    While all entries were added with this status, the state has the metadata "writer". Below
+    feature level 10, it never has.
     """
     ENDED: AppendOperation.Status.ValueType  # 2
     """The stream is complete, and accepts no further entries. It must have the status WRITING.

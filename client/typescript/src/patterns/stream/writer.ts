@@ -21,6 +21,8 @@ import { readState } from "./records.js";
 /** `append` waits while this much is not sent yet. */
 const BATCH_ENTRIES = 1_000;
 const BATCH_BYTES = 1 << 20;
+/** The metadata of the state while all entries are from the writer. */
+const ONLY_OF_WRITER = "writer";
 
 type Source<T> = {
   encode(value: T): Buffer;
@@ -123,7 +125,14 @@ export class StreamWriter<T = unknown> implements AsyncDisposable {
         if (!hasReason(error, "STREAM_ENDED")) throw error;
         const { state, status } = await readState(kv, keys);
         if (status === "ended") throw error;
-        if (status === "failed") await this.replace(state!);
+        if (status !== "failed") continue;
+        if (`${state!.metadata}` !== ONLY_OF_WRITER) {
+          const why = "has failed, and a new beginning could delete entries of `append`";
+          const advice = "delete the stream first, or give each writer its own stream";
+          (error as KvorumError).message = `the writer of ${keys.shown} ${why}: ${advice}`;
+          throw error;
+        }
+        await this.replace(state!);
       }
     }
   }
@@ -160,7 +169,8 @@ export class StreamWriter<T = unknown> implements AsyncDisposable {
   private async send(): Promise<void> {
     for (let batch; (batch = this.unsent.shift());) {
       batch.sent.resolve();
-      await this.commit([{ append: this.source.appending(batch.values) }]);
+      const append = { ...this.source.appending(batch.values), status: Status.WRITING };
+      await this.commit([{ append }]);
     }
     this.sending = undefined;
   }
