@@ -149,6 +149,8 @@ def test_private_parts_of_other_libraries_are_used_in_two_folders() -> None:
         ("cachelib.py", "_normalize_timeout"),
         ("django_sessions.py", "_get_session"),  # also `_session_key` and `_cache`, which it sets
         ("records.py", "_return_value"),
+        # This module of Python is documented. Unlike a `Thread`, it lets its caller go on at once.
+        ("backend.py", "_thread (imported)"),
     }
 
 

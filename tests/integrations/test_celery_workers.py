@@ -1,5 +1,7 @@
 """Real workers of Celery with each pool. test_celery_faults.py has the long tests."""
 
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -38,6 +40,23 @@ def test_each_pool_runs_workflows(pool: str, three_nodes: LocalCluster, tmp_path
         assert {len(workers) for workers in site.runs().values()} == {1}
     with kvorum.open_sync(three_nodes.target) as kv:
         assert not kv.list("queue:celery.celery:job:")
+
+
+def test_under_gevent_then_calls_back_without_a_read(three_nodes: LocalCluster) -> None:
+    program = """
+from gevent import event, monkey; monkey.patch_all()
+import celery, sys
+
+app = celery.Celery(backend=sys.argv[1])
+waits, wait = [], app.backend.wait_for_pending
+app.backend.wait_for_pending = lambda one, **options: waits.append(one.id) or wait(one, **options)
+group, got = app.GroupResult("group", [app.AsyncResult("member")]), event.AsyncResult()
+app.AsyncResult("called").then(lambda result: got.set(result.result))
+app.backend.mark_as_done("called", 4)
+print(got.get(timeout=60), waits)
+"""
+    command = [sys.executable, "-c", program, three_nodes.target]
+    assert subprocess.check_output(command, text=True, timeout=120) == "4 ['called']\n"
 
 
 def test_a_long_task_runs_once_and_returns_when_its_worker_dies(tmp_path: Path) -> None:

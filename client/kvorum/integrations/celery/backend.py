@@ -1,5 +1,6 @@
 """`Backend`: the results of tasks, groups and chords."""
 
+import _thread
 import logging
 import math
 import time
@@ -14,7 +15,9 @@ from celery.backends.base import BaseBackend
 from celery.exceptions import ChordError
 from celery.exceptions import TimeoutError as ResultTimeout
 from celery.result import GroupResult, ResultSet, allow_join_result, result_from_tuple
+from kombu.utils.compat import detect_environment
 from kombu.utils.encoding import ensure_bytes
+from vine import barrier
 
 from kvorum import limits
 from kvorum.integrations import STORE_IS_AWAY
@@ -46,9 +49,10 @@ class Backend(BaseBackend):  # type: ignore[misc]  # Celery has no types
     `Transport` describes. Results expire after Celery's `result_expires`. An encoded result can
     have up to `limits.MAX_VALUE_BYTES`.
 
-    `get` waits with a watch, also through an outage. The callbacks of `then` run when the program
-    reads the result, and not in the background. Other calls raise an error of
+    `get` waits with a watch, also through an outage. Other calls raise an error of
     `kvorum.integrations.STORE_IS_AWAY` in an outage. In a worker, they wait for up to an hour.
+    Under gevent, the callbacks of a task's `then` run in the background. All others run when the
+    program reads the result.
     """
 
     supports_autoexpire = True
@@ -154,6 +158,17 @@ class Backend(BaseBackend):  # type: ignore[misc]  # Celery has no types
         for _, meta in self._wait([result.id], earlier, **options):
             result._maybe_set_cache(meta)  # noqa: SLF001 - each backend of Celery does this
         return result.maybe_throw(propagate=propagate, callback=callback)
+
+    def add_pending_result(self, result: Any, weak: bool = False) -> Any:
+        """`then` calls this before it adds its callback. The new greenlet begins afterwards."""
+        if not weak and detect_environment() != "default":
+            _thread.start_new_thread(self._call_back, (result,))
+        return result
+
+    def _call_back(self, result: Any) -> None:
+        # Each group adds a barrier to its members. It needs no watches until somebody reads it.
+        if any(one and not isinstance(one, barrier) for one in result.on_ready.listeners):
+            self.wait_for_pending(result, propagate=False)
 
     def wait_for(self, task_id: str, **options: Any) -> Meta:
         return dict(self._wait([task_id], **options))[task_id]
