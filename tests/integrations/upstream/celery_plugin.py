@@ -31,3 +31,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if item.name == "test_error_propagates_from_chord":
             item.add_marker(pytest.mark.xfail(reason="fails with Redis too", strict=False))
+
+
+@pytest.fixture(autouse=True)
+def counts_as_key_value_store(
+    request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """These tests would skip themselves, although they only need `get_many`."""
+    if "join_native_timeout_zero" in request.node.name:
+        monkeypatch.setattr(request.module, "BaseKeyValueStoreBackend", Backend)
