@@ -103,7 +103,9 @@ test: $(call with,test)  ## Run the tests that are not marked as slow, with WORK
 
 # These tests take long, and check parts that few changes affect.
 RELEASE_TESTS := tests/_programs/console/test_drafts_in_firefox.py \
-	tests/integrations/test_celery_faults.py \
+	tests/integrations/test_celery_faults.py tests/_programs/cli/test_work.py \
+	tests/typescript/test_benchmark.py tests/typescript/test_package.py \
+	tests/e2e/web/test_django_project.py tests/e2e/web/test_job_routes.py \
 	tests/e2e/failures/test_history_gives_way.py \
 	tests/libraries/large tests/sim/test_mutants.py tests/bench/test_benchmarks.py \
 	tests/kubernetes/test_operations.py tests/e2e/local/test_install.py \
@@ -119,7 +121,7 @@ test-release: PROGRAMS = $(or $(KUBERNETES_PROGRAMS),$(VENV)/kubernetes/bin)
 test-release: $(call with,test-all)  ## Run the long checks that continuous integration leaves to a release
 	@$(MAKE) --silent $(PROGRAMS)
 	KUBERNETES_PROGRAMS=$(abspath $(PROGRAMS)) $(BIN)/python -m pytest $(PYTEST_OPTIONS) $(RELEASE_TESTS)
-	.ci/run slow-node slow-deploy slow-failures slow-operations newcomer
+	.ci/run slow-node slow-deploy slow-failures slow-operations chaos newcomer
 	$(MAKE) test-lowest
 	$(MAKE) test-wheels
 	$(MAKE) test-windows

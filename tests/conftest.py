@@ -36,7 +36,7 @@ TESTS = Path(__file__).parent
 LONGEST_FILES = (
     *("sim/test_mutants.py", "e2e/operations/test_backup.py", "sim/test_simulation.py"),
     *("kubernetes/", "conformance/", "e2e/local/test_install.py", "bench/", "e2e/", "chaos/"),
-    *("patterns/queue/", "test_"),
+    *("typescript/test_express.py", "patterns/queue/", "test_"),
 )
 """These begin first. Otherwise, all workers but one would be idle at the end."""
 
