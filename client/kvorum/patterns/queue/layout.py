@@ -267,7 +267,9 @@ class QueueKeys:
     async def has_groups(self, kv: KV) -> bool:
         return bool((await kv.list(self.groups, limit=1, keys_only=True)).entries)
 
-    async def read_free(self, kv: KV) -> Window:
+    async def read_free(
+        self, kv: KV, consistency: Literal["linearizable", "lease"] = "linearizable"
+    ) -> Window:
         """Read the first ready, delayed and parked places, and all running ones."""
         reading = kv.atomic()
         self._list(reading, "ready:", "ready;", _WINDOW)  # A semicolon follows the colon.
@@ -276,7 +278,8 @@ class QueueKeys:
         self._list(reading, "running:", "running;", _RUNNING_PAGE)
         reading.list(self.groups, limit=1, keys_only=True)
         reading.list(self.idle, limit=_MAX_IDLE_WORKERS, keys_only=True)
-        result = await reading.list(self.replacements, limit=_WINDOW, keys_only=True).commit()
+        reading.list(self.replacements, limit=_WINDOW, keys_only=True)
+        result = await reading.commit(consistency=consistency)
         ready, ready_holds, later, later_holds, parked, parked_holds, *rest = result.results
         running, holds, groups, idle, replacements = rest
         due = self._free(later, later_holds)

@@ -381,7 +381,9 @@ class Search:
     async def _read_free(self, *, admits: bool = True) -> Window:
         while True:
             try:
-                window = await self._keys.read_free(self._kv)
+                # A worker that watches does not admit. Its reads only look for what it has missed,
+                # so they need no round of heartbeats.
+                window = await self._keys.read_free(self._kv, "linearizable" if admits else "lease")
                 if not window.has_groups:
                     return window
                 is_settled = not admits or await self._groups.advance()
