@@ -415,10 +415,10 @@ async def test_a_worker_that_has_missed_changes_reads_again(
 ) -> None:
     queue, done, read = Queue(kv, "emails"), list[Any](), QueueKeys.read_free
 
-    async def early(self: QueueKeys, kv: KV) -> Window:
+    async def early(self: QueueKeys, kv: KV, consistency: Any) -> Window:
         """Much happens between the read and the watch that follows it."""
         monkeypatch.setattr(QueueKeys, "read_free", read)
-        free = await read(self, kv)
+        free = await read(self, kv, consistency)
         await queue.put("a")
         await kv.put("other", 1)
         await kv.compact(await kv.put("other", 2))
