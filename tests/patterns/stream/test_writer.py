@@ -2,9 +2,10 @@
 
 import asyncio
 import sys
-from collections.abc import Iterable
+from collections.abc import AsyncIterator, Iterable
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
@@ -17,6 +18,7 @@ from kvorum.patterns.stream.layout import OWNER, prefix_of
 from kvorum.testing import advance
 from kvorum_node.group.housekeeping import Housekeeper
 from tests.support.eventually import cancel
+from tests.support.pages import blocks_of
 
 
 async def until_failure(stream: Stream[Any]) -> list[Any]:
@@ -230,3 +232,21 @@ with kvorum.open_sync(sys.argv[1]) as kv, Stream(kv, "s").writer(lease=2) as out
             await process.wait()
         with pytest.raises(StreamFailed):
             await anext(entries)
+
+
+async def test_the_handler_of_the_manual_succeeds_only_with_a_complete_answer(memory: KV) -> None:
+    async def model(question: str) -> AsyncIterator[str]:
+        yield question
+
+    [code] = (one for one in blocks_of("docs/web-applications.md") if "def write_answer" in one)
+    names: dict[str, Any] = {"kv": memory, "model": model}
+    exec(code, names)
+    job, stream = SimpleNamespace(value={"stream": "s", "question": "whole"}), Stream(memory, "s")
+    await stream.append("half")  # The nodes see no difference to an entry of a writer of 0.14.0.
+    await fail_after(stream, [])
+    with pytest.raises(StreamEnded, match="delete the stream first"):
+        await names["write_answer"](job)
+    await stream.delete()
+    for _ in range(2):
+        await names["write_answer"](job)
+    assert [entry.value async for entry in stream.read()] == ["whole"]
