@@ -2,6 +2,8 @@
 
 import asyncio
 import json
+import subprocess
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
@@ -25,7 +27,7 @@ import kvorum
 from kvorum import SyncKV
 from kvorum._programs.admin.access import AccessAdmin
 from kvorum._programs.local_cluster.processes import free_ports
-from kvorum.integrations.celery import waiting
+from kvorum.integrations.celery import Backend, waiting
 from kvorum.integrations.celery.settings import Settings
 from kvorum.integrations.shared_store import close_shared_stores, shared_store
 from kvorum.patterns.permissions import prefixes
@@ -497,3 +499,49 @@ async def test_a_role_for_the_pattern_is_enough_with_tls_in_a_namespace(tmp_path
             await admin.put_role("writer", write=prefixes("celery"), namespace="shop")
         options = {"tls": node.certificates.tls(), "token": node.tokens["writer"]}
         await asyncio.to_thread(use, f"kvorum://{node.address}/shop", options)
+
+
+def test_a_subclass_stores_the_results_of_a_chord_too(app: Celery) -> None:
+    class Redacting(Backend):
+        def store_result(self, task_id: str, result: Any, *more: Any, **options: Any) -> Any:
+            return super().store_result(task_id, "redacted", *more, **options)
+
+    request = Context(id="member", group="group", group_index=0, chord={"task": "add"})
+    Redacting(app, url="kvorum://").mark_as_done("member", "secret", request)
+    assert app.AsyncResult("member").result == "redacted"
+
+
+def test_under_gevent_then_calls_back_once_beside_reads() -> None:
+    program = """
+from gevent import event, monkey; monkey.patch_all()
+import celery, contextlib, gevent
+
+app = celery.Celery(backend="kvorum://", result_backend_transport_options={"target": "memory:"})
+result, calls, waits, may_end = app.AsyncResult("task"), [], [], event.Event()
+wait = app.backend.wait_for_pending
+
+def noted(one, **options):
+    waits.append(gevent.getcurrent())
+    return wait(one, **options)
+
+def slow(_):
+    calls.append(1)
+    may_end.wait() if len(calls) == 1 else None
+
+app.backend.wait_for_pending = noted
+result.then(slow)
+for _ in range(3):
+    with contextlib.suppress(celery.exceptions.TimeoutError):
+        result.get(timeout=0.01)
+background = len(set(waits) - {gevent.getcurrent()})
+reader = gevent.spawn(result.get)
+while reader not in waits:
+    gevent.sleep(0.01)
+app.backend.mark_as_done("task", 4)
+while sum(not one.dead for one in set(waits) - {gevent.getcurrent()}) > 1:
+    gevent.sleep(0.01)
+may_end.set()
+print(reader.get(), len(calls), background)
+"""
+    command = [sys.executable, "-c", program]
+    assert subprocess.check_output(command, text=True, timeout=120) == "4 1 1\n"

@@ -65,6 +65,8 @@ class Backend(BaseBackend):  # type: ignore[misc]  # Celery has no types
         super().__init__(app, url=url, **options)
         setting = "result_backend_transport_options"
         self._settings = Settings.of(url, app.conf.get(setting) or {}, setting)
+        self._in_background: set[int] = set()
+        """The `id` of each result for which `_call_back` waits."""
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: Any = None) -> Any:
         return super().__reduce__(args, {"url": self.url, "expires": self.expires})
@@ -156,7 +158,7 @@ class Backend(BaseBackend):  # type: ignore[misc]  # Celery has no types
     ) -> Any:
         earlier = list(_ids_before(result)) if propagate else []
         for _, meta in self._wait([result.id], earlier, **options):
-            result._maybe_set_cache(meta)  # noqa: SLF001 - each backend of Celery does this
+            _complete(result, meta)
         return result.maybe_throw(propagate=propagate, callback=callback)
 
     def add_pending_result(self, result: Any, weak: bool = False) -> Any:
@@ -166,9 +168,15 @@ class Backend(BaseBackend):  # type: ignore[misc]  # Celery has no types
         return result
 
     def _call_back(self, result: Any) -> None:
+        if id(result) in self._in_background:  # Each `get` calls `add_pending_result` too.
+            return
         # Each group adds a barrier to its members. It needs no watches until somebody reads it.
         if any(one and not isinstance(one, barrier) for one in result.on_ready.listeners):
-            self.wait_for_pending(result, propagate=False)
+            self._in_background.add(id(result))
+            try:
+                self.wait_for_pending(result, propagate=False)
+            finally:
+                self._in_background.remove(id(result))
 
     def wait_for(self, task_id: str, **options: Any) -> Meta:
         return dict(self._wait([task_id], **options))[task_id]
@@ -178,13 +186,13 @@ class Backend(BaseBackend):  # type: ignore[misc]  # Celery has no types
         for member in result.results:
             if isinstance(member, ResultSet):
                 yield member.id, member.results
-            elif meta := member._cache:  # noqa: SLF001 - as above
+            elif meta := member._cache:  # noqa: SLF001 - each backend of Celery does this
                 yield member.id, meta
             else:
                 tasks.setdefault(member.id, []).append(member)
         for task, meta in self._wait(list(tasks), **options):
             for member in tasks[task]:
-                member._maybe_set_cache(dict(meta))  # noqa: SLF001 - as above
+                _complete(member, dict(meta))
             yield task, meta
 
     def get_many(
@@ -273,7 +281,8 @@ class Backend(BaseBackend):  # type: ignore[misc]  # Celery has no types
         state: str = states.SUCCESS,
     ) -> None:
         """One write stores the result of a task in a chord, and counts the task."""
-        if not (store_result and _is_in_chord(request)) or request.ignore_result:
+        is_plain = type(self) is Backend  # A subclass expects the usual calls of its methods.
+        if not (is_plain and store_result and _is_in_chord(request)) or request.ignore_result:
             super().mark_as_done(task_id, result, request, store_result, state)
             return
         new = self._new_result(task_id, self.encode_result(result, state), state, None, request)
@@ -329,6 +338,12 @@ class Backend(BaseBackend):  # type: ignore[misc]  # Celery has no types
 
 def _pending() -> Meta:
     return {"status": states.PENDING, "result": None}
+
+
+def _complete(result: Any, meta: Meta) -> None:
+    """Run the callbacks once. Celery would start one again that still runs in another greenlet."""
+    if not result._cache:  # noqa: SLF001 - each backend of Celery does this
+        result._maybe_set_cache(meta)  # noqa: SLF001 - as above
 
 
 def _is_in_chord(request: Any) -> bool:
