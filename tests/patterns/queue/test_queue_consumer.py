@@ -11,7 +11,7 @@ import pytest
 import kvorum
 from kvorum import KV, Conflict, InvalidArgument, NoNodeReachable
 from kvorum.patterns import FinalError, Postpone, Queue, RetryLater, sync
-from kvorum.patterns.queue import records
+from kvorum.patterns.queue import records, taken_job
 from kvorum.testing import advance
 from tests.support.client.jobs import fail, finish, take
 from tests.support.client.round_trips import counting
@@ -227,3 +227,15 @@ async def test_jobs_that_fail_together_return_in_this_order(memory: KV) -> None:
             await asyncio.gather(*(job.fail(RetryLater(100)) for job in reversed(held)))
     page = await queue.jobs("delayed")
     assert [job.value for job in page.jobs] == list(reversed(range(20)))
+
+
+async def test_the_order_of_failed_jobs_does_not_extend_their_pause(memory: KV) -> None:
+    """Otherwise, a job that has failed later could become free first."""
+    queue = Queue(memory, "q")
+    await queue.put("a")
+    async with queue.consumer() as consumer:
+        job = await consumer.take()
+        with patch.object(taken_job, "distinct", lambda now: now + timedelta(hours=1)):
+            await job.fail(RetryLater(0))
+        await advance(memory, 1)
+        assert (await consumer.take(timeout=0)).value == "a"

@@ -275,17 +275,20 @@ class TakenJob:
         If the next run of a scheduled job comes earlier, that run is the next attempt. A job that
         `debounce` has given a successor is deleted instead, because its value is outdated.
         """
-        due = distinct(self._now()) + timedelta(seconds=seconds)
+        now = self._now()
+        due, shift = now + timedelta(seconds=seconds), distinct(now) - now
         key = self.job.key or self.job.passed_key
         job = replace(self.job.after(failure), key=key, first_due=self.job.due)
         attempts = self.attempt if failure.counts else self._place.attempts
         if (next_run := self._next_run(self.began)) is not None and next_run <= due:
-            job, due = replace(job, first_due=None), next_run
-        return await self._end_with_delay(job, due, attempts)
+            job, due, shift = replace(job, first_due=None), next_run, timedelta()
+        return await self._end_with_delay(job, due, attempts, shift)
 
-    async def _end_with_delay(self, job: JobRecord, due: datetime, attempts: int) -> bool:
+    async def _end_with_delay(
+        self, job: JobRecord, due: datetime, attempts: int, shift: timedelta = timedelta()
+    ) -> bool:
         return await self._end_with_job(
-            job, lambda kept, atomic: self._delay(atomic, kept, due, attempts)
+            job, lambda kept, atomic: self._delay(atomic, kept, due, attempts, shift)
         )
 
     async def _end_with_job(
@@ -366,11 +369,16 @@ class TakenJob:
         return timedelta(seconds=self._loop.time() + moved_time(self.kv).seconds)
 
     def _delay(
-        self, atomic: Atomic | SyncAtomic, job: JobRecord, due: datetime, attempts: int
+        self,
+        atomic: Atomic | SyncAtomic,
+        job: JobRecord,
+        due: datetime,
+        attempts: int,
+        shift: timedelta = timedelta(),
     ) -> None:
-        """Let the job wait for this time, unless it was deleted."""
+        """Let the job wait for this time, unless it was deleted. `shift` only changes its turn."""
         atomic.check(self.record_key, exists=True)
-        later = replace(self._place, area="later", time=keys.time(due), attempts=attempts)
+        later = replace(self._place, area="later", time=keys.time(due + shift), attempts=attempts)
         if job.refusals:
             # `first_due` keeps the time of the run, because the place gets the parked time.
             job, later = replace(job, first_due=job.first_due or later.time), later.parked
