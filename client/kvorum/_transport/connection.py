@@ -177,7 +177,10 @@ class Connection:
             return await work
         if self._wait is not None:
             return thread.call(work)
-        return await asyncio.wrap_future(thread.submit(work))
+        future = asyncio.wrap_future(thread.submit(work))
+        if future.done() and not future.exception():  # `await` would let no other task run.
+            await asyncio.sleep(0)
+        return await future
 
     def start(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """See `toolkit.start_in_background`."""

@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+from concurrent import futures
 from contextlib import ExitStack
 from unittest.mock import Mock, patch
 
@@ -13,6 +14,7 @@ import pytest
 
 import kvorum
 from kvorum import NamespaceNotFound, StorageError, SyncTransaction, limits
+from kvorum._base.threads.loop_thread import LoopThread
 from kvorum._transport.cluster.backend import ClusterBackend
 from kvorum._transport.shared_directory import guest_copies
 from kvorum.patterns.sync import batch_get
@@ -194,12 +196,21 @@ def test_the_memory_of_copies_is_limited(owner, guest, monkeypatch):
 
 
 @pytest.mark.parametrize("is_awaited", [True, False])
-async def test_a_task_that_only_reads_copies_lets_others_run(guest, tmp_path, is_awaited):
+async def test_a_task_that_only_reads_copies_lets_others_run(
+    guest, tmp_path, is_awaited, monkeypatch
+):
+    """The thread of the store may answer before the caller begins to wait."""
+
+    def submit_and_wait(*arguments, submit=LoopThread.submit):
+        futures.wait([future := submit(*arguments)], DEADLINE_SECONDS)
+        return future
+
     kv = kvorum.open(tmp_path / "data")
     await (kv if is_awaited else kv.put("b", 1))
     async with kv:
         await kv.get("a"), await kv.get("a")
         other = asyncio.create_task(asyncio.sleep(0))
+        monkeypatch.setattr(LoopThread, "submit", submit_and_wait)
         for _ in range(1000):
             await kv.get("a")
         assert other.done()
