@@ -18,8 +18,13 @@ coverage: setup
 test-container: $(call with,test)
 	$(BIN)/python -m pytest $(REPORT) tests/container/test_image.py
 
+# This Helm is newer than that of conda-forge, but takes too long to build for each commit.
+HELM := helm.sh/helm/v4/cmd/helm@v4.3.3
+
 $(VENV)/kubernetes/bin: tests/kubernetes/programs.txt | $(BIN)/python
 	micromamba create --quiet --yes --prefix $(abspath $(@D)) --channel conda-forge --file $<
+	rm $@/helm
+	GOBIN=$(abspath $@) go install $(HELM)
 
 test-kubelet: PROGRAMS = $(or $(KUBERNETES_PROGRAMS),$(VENV)/kubernetes/bin)
 test-kubelet: $(call with,test)
