@@ -37,9 +37,11 @@ from tests.support.web.overlapping import (
     Site,
     Steps,
     carry_out,
+    check_double_click_of_visitor,
     check_lost_responses,
     check_model,
     check_repeated_logins,
+    check_slow_new_id_of_visitor,
 )
 
 django_site.configure()
@@ -241,41 +243,9 @@ async def test_a_site_that_always_saves_recovers_from_a_lost_login(site: Site) -
 
 
 @pytest.mark.parametrize("site", ["Django", "Flask"], indirect=True)
-@pytest.mark.parametrize("fields", [{}, {"pending": "ann"}], ids=["alone", "with a change"])
-@pytest.mark.parametrize("order", [[0, 1], [1, 0]])
-async def test_a_visitor_keeps_the_cart_after_a_double_click_on_a_new_id(
-    site: Site, fields: Fields, order: list[int]
-) -> None:
-    browser = Browser(site)
-    await browser.get(VIEWS["add to cart"])
-    changes = [["set", *field] for field in fields.items()]
-    _, repeated = await site.begin(browser.cookie, [["renew"], *changes])
-    _, lost = await site.begin(browser.cookie, [["renew"], ["pause"], *changes])
-    answers = {number: await [lost, repeated][number]() for number in order}
-    browser.receive(answers[1])
-    assert await browser.get([]) == {"cart": ["pen"], **fields}
-
-
-@pytest.mark.parametrize("site", ["Django", "Flask"], indirect=True)
-@pytest.mark.parametrize(
-    ("steps", "expected"),
-    [
-        ([["renew"], ["set", "user", "bob"]], {"token": 1, "user": "bob"}),
-        ([["set", "user", "bob"], ["renew"]], {"token": 1, "user": "bob"}),
-        ([["end"]], {}),
-        ([["renew"], ["end"]], {}),
-        ([["clear"], ["set", "bye", 1], ["renew"]], {"bye": 1}),
-    ],
-)
-async def test_a_new_id_of_a_visitor_undoes_no_login_or_logout(
-    site: Site, steps: Steps, expected: Fields
-) -> None:
-    browser = Browser(site)
-    await browser.get([["set", "token", 1]])
-    _, renew = await site.begin(browser.cookie, [["renew"]])
-    await browser.get(steps)
-    browser.receive(await renew())
-    assert await browser.get([]) == expected
+async def test_new_ids_of_a_visitor(site: Site) -> None:
+    await check_double_click_of_visitor(site)
+    await check_slow_new_id_of_visitor(site)
 
 
 async def test_an_object_without_an_id_is_refused_as_a_user(site: Site) -> None:

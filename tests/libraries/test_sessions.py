@@ -116,6 +116,29 @@ PYTHON = {
         """,
         ["nobody 302 ann"] * 2,
     ),
+    "Django: the next visitor gets no cart under the key of a lost logout": (
+        DJANGO,
+        """
+        settings.CSRF_USE_SESSIONS = False  # It would load the session in each request.
+        carts = {}
+
+        def cart(request):
+            if not request.session.session_key:
+                request.session.create()
+            items = carts.setdefault(request.session.session_key, [])
+            items += request.GET.values()
+            return HttpResponse(str(items))
+
+        urlpatterns.append(path("cart", cart))
+        log_in(browser)
+        print(browser.get("/cart?item=pen").text, browser.get("/cart").has_header("Vary"))
+        before = copy.deepcopy(browser.cookies)
+        browser.get("/logout")
+        browser.cookies = before
+        print(*(browser.get(page).text for page in ("/me", "/cart?item=book", "/cart")))
+        """,
+        ["['pen'] False", "nobody ['book'] ['book']"],
+    ),
     "Django: a new password ends the other devices": (
         DJANGO,
         """
@@ -269,6 +292,21 @@ JAVASCRIPT = {
         console.log(await send("/logo"), await send("/me"), await send("/messages"));
         """,
         ["ann", 'logo nobody ["bye"]'],
+    ),
+    "Passport: a route that stores something before it always gets the error": (
+        PASSPORT.replace('app.get("/logo",', 'app.get("/early", add).get("/logo",'),
+        """
+        function add(request, response) {
+          request.session.cart = "book";
+          response.send("added");
+        }
+        app.get("/late", add);
+        for (const path of ["/early", "/late", "/early"]) {
+          cookie = "";
+          console.log((await send(path)).match(/^500|^added|passport.initialize/g).join(" "));
+        }
+        """,
+        ["500 passport.initialize", "added", "500 passport.initialize"],
     ),
     "Passport: a user who is logged in sends the login several times at once": (
         PASSPORT,

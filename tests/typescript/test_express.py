@@ -27,9 +27,11 @@ from tests.support.web.overlapping import (
     Answer,
     Fields,
     Steps,
+    check_double_click_of_visitor,
     check_lost_responses,
     check_model,
     check_repeated_logins,
+    check_slow_new_id_of_visitor,
 )
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -108,6 +110,12 @@ async def test_overlapping_requests(node: SecuredNode, site: Path, user: Fields 
 async def test_repeated_logins(node: SecuredNode, site: Path) -> None:
     async with express_site(node, site, "sessions") as express:
         await check_repeated_logins(express)
+
+
+async def test_new_ids_of_a_visitor(node: SecuredNode, site: Path) -> None:
+    async with express_site(node, site, "sessions") as express:
+        await check_double_click_of_visitor(express)
+        await check_slow_new_id_of_visitor(express)
 
 
 async def test_the_console_does_not_undo_a_logout(node: SecuredNode, site: Path) -> None:

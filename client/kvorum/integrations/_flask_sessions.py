@@ -24,7 +24,7 @@ from kvorum.errors import InvalidArgument, QuotaExceeded
 from kvorum.integrations._cache_store import CacheStore
 from kvorum.integrations._loaded_session import LoadedSession
 from kvorum.integrations._session_merge import Data, LoginFields
-from kvorum.integrations._successors import ENDED, Successors
+from kvorum.integrations._successors import ENDED, VISITOR, Successors
 from kvorum.patterns.sessions import RETIRED_SECONDS
 
 _DEFAULT_PREFIX: Final = "session:"
@@ -173,8 +173,11 @@ class CookieSession:
     ) -> bool:
         seen, logins, taken = loaded.seen, self._logins, self._taken
         is_visitor = not logins.has_user(seen)
-        if is_visitor and self._is_second and ENDED in self._successors.of(self.key):
-            taken = None  # The first request has logged in, or has ended the session.
+        if is_visitor and self._is_second:
+            if ENDED in self._successors.of(self.key):
+                taken = None  # The first request has logged in, or has ended the session.
+            elif others := list(self._successors.of(VISITOR + self.key)):
+                taken = loaded.moved_visitor(self._successors, others)
         moved = loaded.for_new_key(fields, taken)
         if moved is None or not self._put(key, moved, ttl):
             return False
@@ -184,8 +187,11 @@ class CookieSession:
         elif logins.has_user(moved):
             earlier = self._successors.add(self.key, key)
             is_valid = not earlier or self._successors.keep_the_user(earlier)
+        elif is_visitor:
+            self._successors.add(VISITOR + self.key, key)
+            is_valid = True
         else:
-            is_valid = is_visitor or not self._is_second
+            is_valid = not self._is_second
         if not is_valid:
             self.store.delete([key])
         return is_valid

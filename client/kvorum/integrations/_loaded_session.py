@@ -81,6 +81,14 @@ class LoadedSession:
         taken = self.take(lambda stored: not self._logins.has_user(stored))
         return successors.end(name) if taken is None else not self._logins.has_user(taken)
 
+    def moved_visitor(self, successors: Successors, records: list[str]) -> Data | None:
+        """Return the fields that other requests have moved from this key to those of `records`.
+
+        Return None if a login or a logout has followed.
+        """
+        found: list[Data] = [self._load(value) for value in successors.sessions(records)]
+        return found[-1] if any(found) and not any(map(self._logins.has_user, found)) else None
+
     def for_new_key(self, fields: Data, taken: Data | None) -> Data | None:
         """Return what the key that replaces this one gets, or None if the session has ended.
 

@@ -6,6 +6,9 @@ A record is one of these texts:
 
     a key    of the same user's session, which a logout with the old key ends
     ENDED    the user has left, so the session gets no further key
+
+The records of a session without a user have VISITOR before the old key. A logout does not
+follow them, because the new key may become that of a login.
 """
 
 from collections.abc import Callable, Iterator
@@ -17,6 +20,7 @@ from kvorum.integrations._cache_store import CacheStore, dump, load
 from kvorum.patterns.sessions import RETIRED_SECONDS
 
 ENDED: Final = ""
+VISITOR: Final = "visitor:"
 
 
 class Successors:
@@ -58,6 +62,11 @@ class Successors:
         return ENDED not in records and any(
             self._store.exists(self._session_key(key), is_session=True) for key in records
         )
+
+    def sessions(self, records: list[str]) -> list[bytes]:
+        """Read the sessions that still exist under the keys of these records."""
+        values = (self._store.get_one(self._session_key(key), is_session=True) for key in records)
+        return [value for value in values if value is not None]
 
     def end(self, old: str) -> bool:
         """End the sessions that have replaced a key. Return whether there was one."""

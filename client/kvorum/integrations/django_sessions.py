@@ -11,14 +11,12 @@ This engine saves a session with one write, which the store refuses if the sessi
 _session_merge.py decides what is stored if another request has changed the session.
 
 Django deletes a cookie whose key names no session. That would undo a login which has just replaced
-the key, so this engine leaves such a cookie alone, until a request stores something.
+the key, so this engine leaves such a cookie alone, until a request stores something. Programs keep
+carts under `session_key`, so it loads the session, and is None for such a cookie.
 
 The records of _successors.py have these keys in the cache:
 
     django.contrib.sessions.successor.N.KEY     what has replaced KEY; N counts from 0
-
-For a session without a user, KEY ends with ".visitor". A logout does not follow these records,
-because the new key may become that of a login.
 """
 
 from contextlib import nullcontext
@@ -29,7 +27,7 @@ from kvorum.integrations import missing
 from kvorum.integrations._loaded_session import LoadedSession
 from kvorum.integrations._outage import Outage
 from kvorum.integrations._session_merge import Data, LoginFields
-from kvorum.integrations._successors import Successors
+from kvorum.integrations._successors import VISITOR, Successors
 from kvorum.integrations.django import KvorumCache
 from kvorum.integrations.django.cache import in_thread
 
@@ -43,7 +41,6 @@ except ImportError as error:
     raise missing("django", error) from error
 
 _OUTAGE: Final = Outage("sessions")
-_VISITOR: Final = ".visitor"
 _USUAL_USER_FIELDS: Final = ("user", "user_id", "userId", "username")
 
 
@@ -103,6 +100,15 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
             self._cache = self._cache.strict
 
     @property
+    def session_key(self) -> str | None:
+        if self._session_key and self._is_ours and not self.accessed:
+            try:
+                self._get_session()
+            finally:
+                self.accessed = False  # As in Django, the key alone does not add `Vary: Cookie`.
+        return self._session_key
+
+    @property
     def modified(self) -> bool:
         # The middleware would set the cookie again, without knowing the expiry of the session.
         return self._modified and not self._is_unread()
@@ -112,7 +118,7 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
         self._modified = modified
 
     def is_empty(self) -> Any:
-        if not self.accessed and settings.SESSION_SAVE_EVERY_REQUEST and self.session_key:
+        if not self.accessed and settings.SESSION_SAVE_EVERY_REQUEST and self._session_key:
             self._get_session()  # The middleware is about to load it, and it may have ended.
         is_empty = super().is_empty()
         return _LeaveCookie() if is_empty and self._is_outdated else is_empty
@@ -161,7 +167,7 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
     def delete(self, session_key: str | None = None) -> None:
         if session_key is not None or not (self.accessed and self._is_ours):
             # A program that ends the other sessions of a user may name a replaced key.
-            super().delete(session_key)
+            super().delete(self._session_key if session_key is None else session_key)
         elif (key := self._session_key or self._ended_key) is not None:  # a logout, as in `flush`
             if self._loaded is not None and self._session_key and self._has_key_of(self._loaded):
                 has_ended = self._loaded.end(self._successors, key)
@@ -217,7 +223,7 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
         self.create()
         new, successors = str(self._session_key), self._successors
         had_user = self._logins.has_user(loaded.seen)
-        number = len(successors.add(old if had_user else old + _VISITOR, new))
+        number = len(successors.add(old if had_user else VISITOR + old, new))
         taken = loaded.take()
         if taken is None and had_user:
             if successors.keep_the_user([one for one in successors.of(old) if one != new]):
@@ -231,18 +237,14 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
         if self._logins.has_user(seen):
             if self._logins.logs_in(seen, data):
                 self._successors.withdraw(move.old, move.number)
-        elif taken is None and self._continues_as_visitor(move.old):
-            taken = seen
+        elif taken is None:  # Another `cycle_key` may have come first.
+            records = self._successors.of(VISITOR + move.old)
+            others = [key for key in records if key != self._session_key]
+            taken = move.loaded.moved_visitor(self._successors, others)
         fields = move.loaded.for_new_key(data, taken)
         return fields is not None and self._cache.replace(
             self.cache_key, fields, self.get_expiry_age()
         )
-
-    def _continues_as_visitor(self, old: str) -> bool:
-        """Whether another `cycle_key` has come first, and no login or logout has followed it."""
-        keys = (one for one in self._successors.of(old + _VISITOR) if one != self._session_key)
-        found = [self._cache.get(self.cache_key_prefix + key) for key in keys]
-        return any(found) and not any(map(self._logins.has_user, filter(None, found)))
 
     def _save_existing(self, data: Data) -> bool:
         """Return False if the session has ended. Otherwise, the cookie may repeat its key."""

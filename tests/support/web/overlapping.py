@@ -248,6 +248,42 @@ async def check_repeated_logins(site: Site) -> None:
             assert _user_in(await browser.get([])) == user, story
 
 
+async def check_double_click_of_visitor(site: Site) -> None:
+    """A visitor asks twice for a new ID, gets only the second response, and keeps the cart."""
+    for fields, order in product([{}, {"pending": "ann"}], [[0, 1], [1, 0]]):
+        browser = Browser(site)
+        await browser.get(VIEWS["add to cart"])
+        changes = [["set", *field] for field in fields.items()]
+        _, repeated = await site.begin(browser.cookie, [["renew"], *changes])
+        _, lost = await site.begin(browser.cookie, [["renew"], ["pause"], *changes])
+        answers = {number: await [lost, repeated][number]() for number in order}
+        browser.receive(answers[1])
+        assert await browser.get([]) == {"cart": ["pen"], **fields}, order
+
+
+async def check_slow_new_id_of_visitor(site: Site) -> None:
+    """A slow request that only replaces the ID undoes nothing that has happened meanwhile."""
+    login = ["set", "user", "bob"]
+    for requests, expected in [
+        ([[["renew"], login]], {"token": 1, "user": "bob"}),
+        ([[login, ["renew"]]], {"token": 1, "user": "bob"}),
+        ([[["renew"]], [["renew"], login]], {"token": 1, "user": "bob"}),
+        ([[["renew"]], [login]], {"token": 1, "user": "bob"}),
+        ([[["end"]]], {}),
+        ([[["renew"], ["end"]]], {}),
+        ([[["renew"]], [["end"]]], {}),
+        ([[["pop", "token"], ["set", "bye", 1], ["renew"]]], {"bye": 1}),
+        ([[["renew"]], [["set", "token", 2]]], {"token": 2}),
+    ]:
+        browser = Browser(site)
+        await browser.get([["set", "token", 1]])
+        _, renew = await site.begin(browser.cookie, [["renew"]])
+        for steps in requests:
+            await browser.get(steps)
+        browser.receive(await renew())
+        assert await browser.get([]) == expected, requests
+
+
 def _faults(site: Site, before: Fields, requests: list[Request], after: Fields) -> Iterator[str]:
     user = after.get("user")
     if user not in _allowed_users(before, requests):

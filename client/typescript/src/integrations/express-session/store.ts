@@ -59,7 +59,8 @@ type Seen = { id: string; value: Buffer; revision: bigint; user: string };
 const NEEDS_USER_FIELD =
   "the sessions of Express need the field that holds the user, or a slow request could pass a right " +
   'to the next user: write expressStore(session, kv, { userField: "userId" }) with the name of your ' +
-  "field. If nobody logs in, pass userField: false. Behind the middleware of Passport, its own logins need no option";
+  "field. If nobody logs in, pass userField: false. If only Passport logs users in, call " +
+  "app.use(passport.initialize()) directly after the middleware of the sessions";
 const USUAL_USER_FIELDS = ["user", "user_id", "userId", "username"];
 
 const STORE = options({
@@ -145,7 +146,6 @@ class Sessions {
   private readonly logins: LoginFields;
   /** The application has not given `userField`. */
   private readonly needsPassport: boolean;
-  private hasSeenPassport = false;
 
   constructor(
     private readonly kv: Kvorum,
@@ -197,12 +197,10 @@ class Sessions {
   /** A request that stores nothing passes, because it may not have reached Passport's middleware. */
   private lacksUserField(session: Session): boolean {
     const request = session.req as Request | undefined;
-    this.hasSeenPassport ||= !!(session.passport || request?.logIn);
-    if (!this.needsPassport || !request) return false;
+    if (!this.needsPassport || !request || session.passport) return false;
     // With `session: false`, Passport only checks the credentials, and the program stores the user.
-    const hasOwnLogin =
-      !!request.user && !session.passport && USUAL_USER_FIELDS.some((name) => session[name]);
-    return (hasOwnLogin || !this.hasSeenPassport) && hasChanges(this.seen.get(session), session);
+    const hasOwnLogin = !!request.user && USUAL_USER_FIELDS.some((name) => session[name]);
+    return (hasOwnLogin || !request.logIn) && hasChanges(this.seen.get(session), session);
   }
 
   private hold(request: Request, visit: Visit, generate: Generate): void {
@@ -352,13 +350,33 @@ class Sessions {
       await this.endSuccessors(visit.id);
       return true;
     }
-    if (visit.destroyed === "ended") return true;
-    if (visit.destroyed === "missing") await this.endSuccessors(visit.id);
+    if (visit.destroyed !== "spared") {
+      if (session && id && isCopy(visit.seen, session))
+        return (await this.saveCopy(visit, id, session)) || visit.destroyed === "ended";
+      await this.endSuccessors(visit.id);
+    }
     // The browser may have the cookie of a login, which only a request that stores something replaces.
-    return !!session && hasChanges(visit.seen, session);
+    return visit.destroyed === "ended" || (!!session && hasChanges(visit.seen, session));
   }
 
-  /** The user of this ID has left: ends the IDs that have replaced it, and allows no further one. */
+  /**
+   * Saves the fields of a visitor under a new ID. After a double click, the browser only gets the
+   * second response. Returns false if that would replace anything but another copy.
+   */
+  private async saveCopy(visit: Visit, id: string, session: Session): Promise<boolean> {
+    visit.saving = this.saveInOrder(id, session);
+    try {
+      await visit.saving;
+      const { earlier, hasLeft } = await this.successors.add(visit.id, id);
+      const others = await Promise.all(earlier.map((one) => this.read(one)));
+      return !hasLeft && others.every((other) => isCopy(other, session));
+    } catch (error) {
+      warnOfError(error);
+      return false;
+    }
+  }
+
+  /** The user or visitor of this ID has left: ends the IDs that have replaced it, and allows no further one. */
   private async endSuccessors(id: string): Promise<void> {
     const added = await this.successors.add(id, false).catch(ignoreFullStore);
     await Promise.all(added?.earlier.map((one) => this.destroy(one)) ?? []);
@@ -431,8 +449,8 @@ class Sessions {
     const visit = this.replacing.get(session);
     if (!visit || !this.logins.hasUser(own)) return true;
     this.replacing.delete(session);
-    if (!this.hadUser(visit) || id === visit.id) return true;
-    if (!this.logins.keepsUser(decode(visit.seen!.value), own)) {
+    if (!visit.seen || id === visit.id) return true;
+    if (!this.logins.keepsUser(decode(visit.seen.value), own)) {
       // A spared ID still has a session, which may get further IDs.
       if (visit.destroyed !== "spared") await this.endSuccessors(visit.id);
       return true;
@@ -545,6 +563,13 @@ function contentOf({ cookie, ...fields }: Session): string {
 function hasChanges(seen: Seen | undefined, session: Session): boolean {
   const changed = changesOf(seen ? decode(seen.value) : {}, fieldsOf(decode(encode(session))));
   return Object.keys(changed).length > 0;
+}
+
+/** Whether a session has fields, and exactly those that were seen. */
+function isCopy(seen: Seen | undefined, session: Session): boolean {
+  const fields = seen ? fieldsOf(decode(seen.value)) : {};
+  const own = fieldsOf(decode(encode(session)));
+  return Object.keys(own).length > 0 && isDeepStrictEqual(fields, own);
 }
 
 function ignoreFullStore(error: unknown): undefined {

@@ -1,5 +1,5 @@
-// Remembers for a minute which IDs continue the session of a user of Express. A logout with the old
-// ID may still be running, and must end them too. HASH is that of the old ID:
+// Remembers for a minute which IDs continue a session of Express. A logout with the old ID may still
+// be running, and must end them too. HASH is that of the old ID:
 //
 //     expiring:NAME:replacing:HASH   `regenerate` is about to delete the session
 //     expiring:NAME:replaced:HASH    the next ID of this session, or false if the user has left
