@@ -40,6 +40,7 @@ from tests.support.web.overlapping import (
     check_double_click_of_visitor,
     check_lost_responses,
     check_model,
+    check_old_id_of_visitor,
     check_repeated_logins,
     check_slow_new_id_of_visitor,
 )
@@ -246,6 +247,7 @@ async def test_a_site_that_always_saves_recovers_from_a_lost_login(site: Site) -
 async def test_new_ids_of_a_visitor(site: Site) -> None:
     await check_double_click_of_visitor(site)
     await check_slow_new_id_of_visitor(site)
+    await check_old_id_of_visitor(site)
 
 
 async def test_an_object_without_an_id_is_refused_as_a_user(site: Site) -> None:

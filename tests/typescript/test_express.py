@@ -30,6 +30,7 @@ from tests.support.web.overlapping import (
     check_double_click_of_visitor,
     check_lost_responses,
     check_model,
+    check_old_id_of_visitor,
     check_repeated_logins,
     check_slow_new_id_of_visitor,
 )
@@ -116,6 +117,7 @@ async def test_new_ids_of_a_visitor(node: SecuredNode, site: Path) -> None:
     async with express_site(node, site, "sessions") as express:
         await check_double_click_of_visitor(express)
         await check_slow_new_id_of_visitor(express)
+        await check_old_id_of_visitor(express)
 
 
 async def test_the_console_does_not_undo_a_logout(node: SecuredNode, site: Path) -> None:

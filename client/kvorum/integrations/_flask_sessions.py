@@ -174,10 +174,9 @@ class CookieSession:
         seen, logins, taken = loaded.seen, self._logins, self._taken
         is_visitor = not logins.has_user(seen)
         if is_visitor and self._is_second:
-            if ENDED in self._successors.of(self.key):
-                taken = None  # The first request has logged in, or has ended the session.
-            elif others := list(self._successors.of(VISITOR + self.key)):
-                taken = loaded.moved_visitor(self._successors, others)
+            others = self._successors.sessions(list(self._successors.of(VISITOR + self.key)))
+            if ENDED in self._successors.of(self.key) or loaded.would_undo(fields, others):
+                taken = None  # The session has ended or changed since the first request.
         moved = loaded.for_new_key(fields, taken)
         if moved is None or not self._put(key, moved, ttl):
             return False

@@ -81,13 +81,20 @@ class LoadedSession:
         taken = self.take(lambda stored: not self._logins.has_user(stored))
         return successors.end(name) if taken is None else not self._logins.has_user(taken)
 
-    def moved_visitor(self, successors: Successors, records: list[str]) -> Data | None:
-        """Return the fields that other requests have moved from this key to those of `records`.
+    def would_undo(self, fields: Data, others: list[bytes | None]) -> bool:
+        """Whether a request with nothing new would replace the cookie of a newer session.
 
-        Return None if a login or a logout has followed.
+        `others` are the sessions to which faster requests have moved this one.
         """
-        found: list[Data] = [self._load(value) for value in successors.sessions(records)]
-        return found[-1] if any(found) and not any(map(self._logins.has_user, found)) else None
+        seen = self.seen
+        return not self._logins.changes(seen, fields) and any(
+            other is None or self._load(other) not in (seen, fields) for other in others
+        )
+
+    def continues_as_visitor(self, others: list[bytes | None]) -> bool:
+        """Whether one of these sessions exists, and none of them has a user."""
+        found: list[Data] = [self._load(other) for other in others if other is not None]
+        return any(found) and not any(map(self._logins.has_user, found))
 
     def for_new_key(self, fields: Data, taken: Data | None) -> Data | None:
         """Return what the key that replaces this one gets, or None if the session has ended.

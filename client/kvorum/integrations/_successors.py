@@ -63,10 +63,9 @@ class Successors:
             self._store.exists(self._session_key(key), is_session=True) for key in records
         )
 
-    def sessions(self, records: list[str]) -> list[bytes]:
-        """Read the sessions that still exist under the keys of these records."""
-        values = (self._store.get_one(self._session_key(key), is_session=True) for key in records)
-        return [value for value in values if value is not None]
+    def sessions(self, records: list[str]) -> list[bytes | None]:
+        """Read the sessions under the keys of these records. None stands for one that has ended."""
+        return [self._store.get_one(self._session_key(key), is_session=True) for key in records]
 
     def end(self, old: str) -> bool:
         """End the sessions that have replaced a key. Return whether there was one."""

@@ -12,7 +12,7 @@ _session_merge.py decides what is stored if another request has changed the sess
 
 Django deletes a cookie whose key names no session. That would undo a login which has just replaced
 the key, so this engine leaves such a cookie alone, until a request stores something. Programs keep
-carts under `session_key`, so it loads the session, and is None for such a cookie.
+carts under `session_key`, so it is None for such a cookie, also before the session is loaded.
 
 The records of _successors.py have these keys in the cache:
 
@@ -95,17 +95,18 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
         self._move: _Move | None = None
         # The settings for tests often have another backend.
         self._is_ours = isinstance(self._cache, KvorumCache)
+        self._is_unchecked = self._is_ours
+        """`session_key` has not yet asked the store whether the session exists."""
         self._ignores_errors = self._is_ours and self._cache.ignores_errors
         if self._ignores_errors:
             self._cache = self._cache.strict
 
     @property
     def session_key(self) -> str | None:
-        if self._session_key and self._is_ours and not self.accessed:
-            try:
-                self._get_session()
-            finally:
-                self.accessed = False  # As in Django, the key alone does not add `Vary: Cookie`.
+        if self._is_unchecked and self._session_key and not self.accessed:
+            with _OUTAGE if self._ignores_errors else nullcontext():
+                self._fetch()
+            self._is_unchecked = False
         return self._session_key
 
     @property
@@ -239,8 +240,11 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
                 self._successors.withdraw(move.old, move.number)
         elif taken is None:  # Another `cycle_key` may have come first.
             records = self._successors.of(VISITOR + move.old)
-            others = [key for key in records if key != self._session_key]
-            taken = move.loaded.moved_visitor(self._successors, others)
+            others = self._successors.sessions([key for key in records if key != self._session_key])
+            if move.loaded.continues_as_visitor(others) and not move.loaded.would_undo(
+                data, others
+            ):
+                taken = seen
         fields = move.loaded.for_new_key(data, taken)
         return fields is not None and self._cache.replace(
             self.cache_key, fields, self.get_expiry_age()
@@ -267,8 +271,14 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
         return self._has_key_of(loaded) and bool(self.exists(self._session_key))
 
     def _read(self) -> Any:
+        data, self._loaded = self._fetch()
+        return data
+
+    def _fetch(self) -> tuple[Any, LoadedSession | None]:
+        """Read the session, and forget its key if it has ended."""
+        loaded = None
         if self._is_ours:
-            data, self._loaded = self._cache._load_session(self.cache_key)  # noqa: SLF001 - only for this engine
+            data, loaded = self._cache._load_session(self.cache_key)  # noqa: SLF001 - only for this engine
         else:
             try:
                 data = self._cache.get(self.cache_key)
@@ -279,8 +289,8 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
         if data is None:
             self._is_outdated = self._is_ours
             self._ended_key, self._session_key = self._session_key, None
-            return {}
-        return data
+            return {}, loaded
+        return data, loaded
 
     def _is_unread(self) -> bool:
         return self._unread_key is not None and self._unread_key == self._session_key

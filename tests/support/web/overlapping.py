@@ -284,6 +284,22 @@ async def check_slow_new_id_of_visitor(site: Site) -> None:
         assert await browser.get([]) == expected, requests
 
 
+async def check_old_id_of_visitor(site: Site) -> None:
+    """Another browser with the old ID of a visitor neither sees nor ends the new session."""
+    for steps, is_slow in product([[["renew"]], [["renew"], ["set", "x", 1]], [["end"]]], [0, 1]):
+        browser, other = Browser(site), Browser(site)
+        await browser.get([["set", "token", 1]])
+        other.cookie = browser.cookie
+        _, slow = await site.begin(other.cookie, steps if is_slow else [])
+        await browser.get([["renew"]])
+        await browser.get([["set", "address", "secret"]])
+        other.receive(await slow())
+        if not is_slow:
+            await other.get(steps)
+        assert "address" not in await other.get([]), (steps, is_slow)
+        assert await browser.get([]) == {"token": 1, "address": "secret"}, (steps, is_slow)
+
+
 def _faults(site: Site, before: Fields, requests: list[Request], after: Fields) -> Iterator[str]:
     user = after.get("user")
     if user not in _allowed_users(before, requests):

@@ -351,7 +351,12 @@ class Sessions {
       return true;
     }
     if (visit.destroyed !== "spared") {
-      if (session && id && isCopy(visit.seen, session))
+      if (
+        session &&
+        id &&
+        Object.keys(fieldsOf(session)).length &&
+        !hasChanges(visit.seen, session)
+      )
         return (await this.saveCopy(visit, id, session)) || visit.destroyed === "ended";
       await this.endSuccessors(visit.id);
     }
@@ -361,15 +366,17 @@ class Sessions {
 
   /**
    * Saves the fields of a visitor under a new ID. After a double click, the browser only gets the
-   * second response. Returns false if that would replace anything but another copy.
+   * second response. Returns false if its cookie would replace anything but the same copy.
    */
   private async saveCopy(visit: Visit, id: string, session: Session): Promise<boolean> {
     visit.saving = this.saveInOrder(id, session);
     try {
       await visit.saving;
-      const { earlier, hasLeft } = await this.successors.add(visit.id, id);
-      const others = await Promise.all(earlier.map((one) => this.read(one)));
-      return !hasLeft && others.every((other) => isCopy(other, session));
+      const first = await this.successors.firstCopy(visit.id, id);
+      if (first === id) return true;
+      const other = first && (await this.read(first));
+      const own = decode(encode(session));
+      return !!other && isDeepStrictEqual(fieldsOf(decode(other.value)), fieldsOf(own));
     } catch (error) {
       warnOfError(error);
       return false;
@@ -563,13 +570,6 @@ function contentOf({ cookie, ...fields }: Session): string {
 function hasChanges(seen: Seen | undefined, session: Session): boolean {
   const changed = changesOf(seen ? decode(seen.value) : {}, fieldsOf(decode(encode(session))));
   return Object.keys(changed).length > 0;
-}
-
-/** Whether a session has fields, and exactly those that were seen. */
-function isCopy(seen: Seen | undefined, session: Session): boolean {
-  const fields = seen ? fieldsOf(decode(seen.value)) : {};
-  const own = fieldsOf(decode(encode(session)));
-  return Object.keys(own).length > 0 && isDeepStrictEqual(fields, own);
 }
 
 function ignoreFullStore(error: unknown): undefined {

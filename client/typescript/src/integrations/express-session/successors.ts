@@ -6,6 +6,9 @@
 //
 // The second kind forms a chain, to whose end each request appends. So a replacement and a logout
 // always notice each other, also if several requests replace one ID at the same time.
+//
+// The next ID of a session without a user is in an array. A logout does not follow it, because it
+// may become that of a login.
 import { positive } from "../../base/arguments.js";
 import type { Kvorum } from "../../calls/client.js";
 import { fromJson, sha256, toJson, utf8 } from "../../base/encoding.js";
@@ -42,6 +45,8 @@ export class Successors {
       const record = await this.kv.get(key);
       if (!record) continue;
       const id = fromJson<unknown>(record.value);
+      if (Array.isArray(id))
+        await this.kv.txn({ operations: [put(key, false)] }, { useHeadroom: true });
       if (typeof id !== "string" || chain.includes(id))
         return { earlier: chain.slice(1), hasLeft: true };
       chain.push(id);
@@ -49,11 +54,21 @@ export class Successors {
     return { earlier: chain.slice(1), hasLeft: false };
   }
 
+  /** Offers the ID of a visitor's copy. Returns the first such ID, or undefined if the visitor has left. */
+  async firstCopy(old: string, next: string): Promise<string | undefined> {
+    const key = this.keyOf("replaced", old);
+    const adding = { checks: [{ key, exists: false }], operations: [put(key, [next])] };
+    if ((await this.kv.txn(adding)).succeeded) return next;
+    const record = await this.kv.get(key);
+    const first = record && fromJson<unknown>(record.value);
+    return Array.isArray(first) ? first[0] : undefined;
+  }
+
   private keyOf(kind: "replacing" | "replaced", old: string): Buffer {
     return utf8(`expiring:${this.name}:${kind}:${sha256(old).toString("hex")}`);
   }
 }
 
-function put(key: Buffer, value: string | boolean) {
+function put(key: Buffer, value: string | boolean | [string]) {
   return { put: { key, value: toJson(value), ttlMs: positive(RETIRED_MS) } };
 }
