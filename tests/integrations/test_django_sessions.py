@@ -227,3 +227,65 @@ def test_a_site_with_its_own_login_must_name_the_field(user_field: str | bool | 
         else:
             own.save()
             assert SessionStore(own.session_key)["user_id"] == 7
+
+
+def test_the_key_of_an_ended_session_is_none() -> None:
+    key = stored_session()
+    session = SessionStore(key)
+    with outage(), pytest.raises(Unavailable):
+        _ = session.session_key
+    SessionStore(key).delete()
+    assert session.session_key is None
+    assert not session.accessed
+
+
+def test_reading_the_key_does_not_change_later_calls() -> None:
+    key = stored_session()
+    reader, creator, writer = (SessionStore(key) for _ in range(3))
+    assert reader.session_key == creator.session_key == key
+    writer["theme"] = "dark"
+    writer.save()
+    assert reader["theme"] == "dark"
+    creator.create()
+    assert SessionStore(creator.session_key).load() == {}
+
+
+def test_a_subclass_can_load_a_session_from_another_engine() -> None:
+    class Migrating(SessionStore):
+        def load(self):
+            key = self.session_key
+            if not self.exists(key):
+                self._cache.set(self.cache_key, {"theme": "dark"})
+            return super().load()
+
+    session = Migrating("k" * 32)
+    assert session.session_key == "k" * 32
+    assert session["theme"] == "dark"
+
+
+class Cart:
+    """It is not equal to its copy."""
+
+
+def test_a_double_click_on_a_new_key_keeps_any_object() -> None:
+    session = SessionStore()
+    session["cart"] = Cart()
+    session.save()
+    clicks = [SessionStore(session.session_key) for _ in range(2)]
+    assert all("cart" in click for click in clicks)
+    for click in clicks:
+        click.cycle_key()
+        click.save()
+    assert isinstance(SessionStore(clicks[1].session_key)["cart"], Cart)
+
+
+def test_no_cookie_ends_the_login_that_has_replaced_a_visitor() -> None:
+    session = SessionStore()
+    session.create()
+    old = session.session_key
+    session = SessionStore(old)
+    session.cycle_key()
+    session["user"] = "ann"
+    session.save()
+    SessionStore(f"visitor:{old}").flush()
+    assert SessionStore(session.session_key).load() == {"user": "ann"}

@@ -86,9 +86,13 @@ class LoadedSession:
 
         `others` are the sessions to which faster requests have moved this one.
         """
-        seen = self.seen
-        return not self._logins.changes(seen, fields) and any(
-            other is None or self._load(other) not in (seen, fields) for other in others
+        seen, changes = self.seen, self._logins.changes
+
+        def is_copy(other: Data) -> bool:
+            return any(not changes(one, other) and len(one) == len(other) for one in (seen, fields))
+
+        return not changes(seen, fields) and not all(
+            other is not None and is_copy(self._load(other)) for other in others
         )
 
     def continues_as_visitor(self, others: list[bytes | None]) -> bool:

@@ -69,6 +69,8 @@ class Successors:
 
     def end(self, old: str) -> bool:
         """End the sessions that have replaced a key. Return whether there was one."""
+        if old.startswith(VISITOR):  # A browser can send any text as its key.
+            return False
         try:
             records = self.add(old, ENDED)
         except QuotaExceeded:  # A full store must not prevent a logout.

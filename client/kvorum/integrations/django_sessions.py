@@ -104,9 +104,12 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
     @property
     def session_key(self) -> str | None:
         if self._is_unchecked and self._session_key and not self.accessed:
-            with _OUTAGE if self._ignores_errors else nullcontext():
-                self._fetch()
-            self._is_unchecked = False
+            self._is_unchecked = False  # A subclass or a filter of the log may ask meanwhile.
+            try:
+                self.load()  # The first use of the data loads it again, as if nobody had asked.
+            except BaseException:
+                self._is_unchecked = True
+                raise
         return self._session_key
 
     @property
@@ -271,14 +274,8 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
         return self._has_key_of(loaded) and bool(self.exists(self._session_key))
 
     def _read(self) -> Any:
-        data, self._loaded = self._fetch()
-        return data
-
-    def _fetch(self) -> tuple[Any, LoadedSession | None]:
-        """Read the session, and forget its key if it has ended."""
-        loaded = None
         if self._is_ours:
-            data, loaded = self._cache._load_session(self.cache_key)  # noqa: SLF001 - only for this engine
+            data, self._loaded = self._cache._load_session(self.cache_key)  # noqa: SLF001 - only for this engine
         else:
             try:
                 data = self._cache.get(self.cache_key)
@@ -289,8 +286,8 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
         if data is None:
             self._is_outdated = self._is_ours
             self._ended_key, self._session_key = self._session_key, None
-            return {}, loaded
-        return data, loaded
+            return {}
+        return data
 
     def _is_unread(self) -> bool:
         return self._unread_key is not None and self._unread_key == self._session_key
