@@ -234,6 +234,7 @@ def test_an_error_about_a_missing_extra_names_a_command_that_installs_it(
 ) -> None:
     """kvorum is not on a package index, so the command has to name a source."""
     python = client_alone / "bin/python"
+    run(*PIP, "--python", python, "uninstall", "--yes", "msgpack", cwd=tmp_path)  # of the console
     said = run(python, "-c", MESSAGEPACK, cwd=tmp_path)
     [requirement] = re.findall(r"pip install '(\S+)' in a checkout", said)
     pip_install(client_alone, requirement, cwd=ROOT)
