@@ -39,6 +39,7 @@ def test_a_guard_that_is_gone_is_missed(mutant: Mutant) -> None:
     violation = seeds_until_found(mutant, seeds, events=EVENTS)
 
     assert violation is not None, "no seed of the range finds it: see tools/sim/known_seeds.py"
+    assert "pytest-timeout" not in violation.what, "the search has not found it in time"
     if mutant.programs == ("near",):
         assert violation.rule == "near cache"
         assert Simulation(violation.plan).run().counts["program near hits"] > 0
