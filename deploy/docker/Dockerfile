@@ -1,7 +1,7 @@
 # The image of a kvorum node, with the command line and `kvorum etcd`. Build it in the root of the
 # repository:
 #
-#     docker build --file deploy/docker/Dockerfile --tag kvorum:0.14.0 .
+#     docker build --file deploy/docker/Dockerfile --tag kvorum:0.15.0 .
 
 # The tested base image. Its Python is built with profile-guided and link-time optimization.
 ARG PYTHON=python:3.14-slim-trixie
@@ -17,7 +17,7 @@ RUN ["pip", "--python", "/opt/kvorum/bin/python", "install", "--no-cache-dir", "
 FROM ${PYTHON}
 LABEL org.opencontainers.image.title="kvorum" \
       org.opencontainers.image.description="A replicated, strongly consistent key-value store for Python developers" \
-      org.opencontainers.image.version="0.14.0" \
+      org.opencontainers.image.version="0.15.0" \
       org.opencontainers.image.licenses="Apache-2.0"
 COPY --from=build /opt/kvorum /opt/kvorum
 # A new volume gets the owner of the directory that it is mounted on.

@@ -9,7 +9,7 @@
 name: kvorum
 
 x-container: &container
-  image: kvorum:0.14.0
+  image: kvorum:0.15.0
   # The image is built here. No registry has it.
   pull_policy: never
   # All containers write only to their volume and need no capabilities.

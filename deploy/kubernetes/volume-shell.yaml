@@ -25,7 +25,7 @@ spec:
       type: RuntimeDefault
   containers:
     - name: shell
-      image: kvorum:0.14.0
+      image: kvorum:0.15.0
       imagePullPolicy: IfNotPresent
       command:
         - sleep

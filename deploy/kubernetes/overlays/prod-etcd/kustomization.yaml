@@ -12,4 +12,4 @@ components:
 images:
   - name: kvorum
     newName: kvorum
-    newTag: 0.14.0
+    newTag: 0.15.0

@@ -14,7 +14,7 @@ components:
 images:
   - name: kvorum
     newName: kvorum
-    newTag: 0.14.0
+    newTag: 0.15.0
 
 configMapGenerator:
   - name: kvorum-settings

@@ -9,7 +9,7 @@ resources:
 images:
   - name: kvorum
     newName: kvorum
-    newTag: 0.14.0
+    newTag: 0.15.0
 
 configMapGenerator:
   - name: kvorum-settings
