@@ -181,9 +181,10 @@ class Housekeeper:
 
     async def catch_up(self) -> None:
         """After a jump of log time, log the new time, and do all due work without pauses."""
-        now, self._next_compaction = asyncio.get_running_loop().time, 0.0
+        now = asyncio.get_running_loop().time
         if self._leads:
             await _submit(self._group, _SWEEP, SWEEP_RECORDS, now() + COMMAND_SECONDS)
+        self._next_compaction = 0.0  # Only now, or `run` could begin it, and nobody would wait.
         while await self._round(now()):
             pass
 
