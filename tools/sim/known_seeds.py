@@ -2,8 +2,9 @@
 
 A change of the node, the client or the simulator can make a seed outdated. The tests then search a
 bounded range of seeds, so an outdated seed usually costs only time. If the search fails too,
-`python -m tools.sim.mutants NAME` searches longer. Two mutants need hundreds of seeds:
-any-follower-is-a-majority needs five nodes and an early split, and sync-covers-replaced-entries a
+`python -m tools.sim.mutants NAME` searches longer. For three rare mutants, first select the seeds
+by their `Plan.faults`: any-follower-is-a-majority needs five nodes and an early split,
+keep-votes-for-the-next-term five nodes and repeated elections, and sync-covers-replaced-entries a
 leader whose disk hangs while it cannot send.
 """
 
@@ -59,13 +60,13 @@ KNOWN_SEEDS: Final = {
     "install-without-clients": 10,
     "join-the-sent-request": 0,
     "keep-an-expired-stream": 13,
-    "keep-a-copy-after-a-write": 151,
+    "keep-a-copy-after-a-write": 36,
     "keep-an-overtaken-read": 250,
     "keep-the-databases": 14,
     "keep-the-first-expiry": 1,
     "keep-the-senders-rows": 0,
     "keep-truncated-configurations": 101,
-    "keep-votes-for-the-next-term": 109,
+    "keep-votes-for-the-next-term": 478,
     "lead-by-the-wall-clock": 7,
     "lead-with-a-hanging-disk": 9,
     "learners-count": 9,
@@ -96,7 +97,7 @@ KNOWN_SEEDS: Final = {
     "resume-an-ended-election": 1,
     "retry-with-a-new-number": 5,
     "reuse-group-ids": 14,
-    "reuse-member-ids": 89,
+    "reuse-member-ids": 134,
     "run-before-the-snapshot-is-synced": 2,
     "run-what-was-acknowledged": 2,
     "send-before-the-term-is-synced": 2,
@@ -110,11 +111,11 @@ KNOWN_SEEDS: Final = {
     "sweep-what-the-proposer-has-seen": 0,
     "sync-covers-a-later-vote": 48,
     "sync-covers-later-entries": 4,
-    "sync-covers-replaced-entries": 474,
+    "sync-covers-replaced-entries": 11251,
     "tell-in-pieces": 0,
     "transact-with-an-overdue-record": 0,
     "use-damaged-files": 6,
     "vote-twice": 2,
-    "wait-although-it-fits": 209,
+    "wait-although-it-fits": 194,
     "write-without-the-lease": 8,
 }
