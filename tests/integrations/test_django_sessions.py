@@ -17,6 +17,7 @@ from kvorum import KV, PermissionDenied, SyncKV, Unavailable
 from kvorum._transport.namespace import NamespaceBackend
 from kvorum.integrations import _cache_store, django_sessions
 from kvorum.integrations._outage import Outage
+from kvorum.integrations._successors import VISITOR
 from kvorum.integrations.django_sessions import SessionStore
 from kvorum.integrations.shared_store import close_shared_stores, shared_store
 from kvorum.toolkit import DECLINED
@@ -250,6 +251,29 @@ def test_reading_the_key_does_not_change_later_calls() -> None:
     assert SessionStore(creator.session_key).load() == {}
 
 
+def test_reading_the_key_after_a_reset_of_accessed_undoes_no_logout() -> None:
+    key = stored_session()
+    session = SessionStore(key)
+    assert session.keys()
+    session.accessed = False  # as in the middleware of django-structlog
+    SessionStore(key).flush()
+    assert session.session_key == key
+    session["theme"] = "dark"
+    with pytest.raises(UpdateError):
+        session.save()
+
+
+@pytest.mark.usefixtures("ignoring_errors")
+def test_an_ignored_outage_while_the_key_is_read_drops_no_change() -> None:
+    key = stored_session()
+    session = SessionStore(key)
+    with outage():
+        assert session.session_key == key
+    session["theme"] = "dark"
+    session.save()
+    assert SessionStore(key)["theme"] == "dark"
+
+
 def test_a_subclass_can_load_a_session_from_another_engine() -> None:
     class Migrating(SessionStore):
         def load(self):
@@ -287,5 +311,5 @@ def test_no_cookie_ends_the_login_that_has_replaced_a_visitor() -> None:
     session.cycle_key()
     session["user"] = "ann"
     session.save()
-    SessionStore(f"visitor:{old}").flush()
+    SessionStore(VISITOR + old).flush()
     assert SessionStore(session.session_key).load() == {"user": "ann"}

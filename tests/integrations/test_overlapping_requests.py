@@ -250,6 +250,15 @@ async def test_new_ids_of_a_visitor(site: Site) -> None:
     await check_old_id_of_visitor(site)
 
 
+async def test_a_logout_beside_a_new_id_holds_with_another_prefix() -> None:
+    browser = Browser(site := FlaskSite(SESSION_KEY_PREFIX="visitor:"))
+    await browser.get(VIEWS["login"])
+    _, log_out = await site.begin(browser.cookie, [["end"]])
+    await browser.get([["renew"]])
+    await log_out()
+    assert await browser.get([]) == {}
+
+
 async def test_an_object_without_an_id_is_refused_as_a_user(site: Site) -> None:
     with pytest.raises(InvalidArgument, match=r'user_field="user\.email"'):
         await Browser(site).get([["set", "user", {"email": "ann@example.org"}]])

@@ -20,7 +20,7 @@ from kvorum.integrations._cache_store import CacheStore, dump, load
 from kvorum.patterns.sessions import RETIRED_SECONDS
 
 ENDED: Final = ""
-VISITOR: Final = "visitor:"
+VISITOR: Final = "without-user:"
 
 
 class Successors:

@@ -103,13 +103,16 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
 
     @property
     def session_key(self) -> str | None:
-        if self._is_unchecked and self._session_key and not self.accessed:
+        # django-structlog resets `accessed` after it has loaded the session.
+        is_in_use = self.accessed or hasattr(self, "_session_cache")
+        if self._is_unchecked and self._session_key and not is_in_use:
             self._is_unchecked = False  # A subclass or a filter of the log may ask meanwhile.
             try:
                 self.load()  # The first use of the data loads it again, as if nobody had asked.
             except BaseException:
                 self._is_unchecked = True
                 raise
+            self._unread_key = None  # After an ignored error, that second load may succeed.
         return self._session_key
 
     @property
