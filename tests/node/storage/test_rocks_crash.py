@@ -41,9 +41,11 @@ def kill_writer_after(seconds: float, *arguments: object) -> int:
     command = [sys.executable, str(WRITER), *map(str, arguments)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
-        first = process.stdout.readline()
-        time.sleep(seconds)  # varies the moment of the kill; the test does not wait for anything
-        process.kill()
+        try:
+            first = process.stdout.readline()
+            time.sleep(seconds)  # varies the moment of the kill, and does not wait for anything
+        finally:
+            process.kill()
         lines = [first, *process.stdout.read().split("\n")[:-1]]  # the last line may be incomplete
     return int(lines[-1])
 
