@@ -96,16 +96,14 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
         # The settings for tests often have another backend.
         self._is_ours = isinstance(self._cache, KvorumCache)
         self._is_unchecked = self._is_ours
-        """`session_key` has not yet asked the store whether the session exists."""
+        """The session was never loaded. `accessed` cannot tell, as django-structlog resets it."""
         self._ignores_errors = self._is_ours and self._cache.ignores_errors
         if self._ignores_errors:
             self._cache = self._cache.strict
 
     @property
     def session_key(self) -> str | None:
-        # django-structlog resets `accessed` after it has loaded the session.
-        is_in_use = self.accessed or hasattr(self, "_session_cache")
-        if self._is_unchecked and self._session_key and not is_in_use:
+        if self._is_unchecked and self._session_key and not self.accessed:
             self._is_unchecked = False  # A subclass or a filter of the log may ask meanwhile.
             try:
                 self.load()  # The first use of the data loads it again, as if nobody had asked.
@@ -135,7 +133,7 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
             return self._read()
         with _OUTAGE:
             return self._read()
-        self._unread_key = self._session_key
+        self._unread_key, self._is_unchecked = self._session_key, False
         return {}
 
     def save(self, must_create: bool = False) -> None:
@@ -279,6 +277,7 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
     def _read(self) -> Any:
         if self._is_ours:
             data, self._loaded = self._cache._load_session(self.cache_key)  # noqa: SLF001 - only for this engine
+            self._is_unchecked = False
         else:
             try:
                 data = self._cache.get(self.cache_key)
