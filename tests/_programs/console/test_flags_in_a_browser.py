@@ -18,13 +18,15 @@ async def test_an_administrator_rolls_out_a_flag(visit: Visit, store: KV) -> Non
     await expect(page.get_by_role("heading", name="No flags yet")).to_be_visible()
     await tab.check("flags-empty")
     await page.get_by_label("Name of a new flag").fill("checkout")
-    await page.keyboard.press("Enter")
+    async with page.expect_event("load"):  # A user sees a page only after its script has run.
+        await page.keyboard.press("Enter")
     await page.locator("[name=percentage]").fill("25%")
     await page.get_by_label("One user id").fill("ann\nbob")
     for number, name, value in ((1, "red", "#f00"), (2, "blue", "#00f")):
         await page.get_by_label(f"Name of variant {number}").fill(name)
         await page.get_by_label(f"Value of variant {number}").fill(value)
-    await page.get_by_role("button", name="Save").click()
+    async with page.expect_event("load"):
+        await page.get_by_role("button", name="Save").click()
     await expect(page.get_by_text("On for 25% of users, 2 listed users")).to_be_visible()
     await page.get_by_label("User id", exact=True).fill("ann")
     await page.keyboard.press("Enter")

@@ -51,6 +51,7 @@ async def test_the_switch_offers_the_namespaces_of_the_user(
     await expect(page.get_by_role("cell", name="put")).to_have_count(2)
     await tab.check("changes-partitioned")
     await page.get_by_role("link", name="Keys").click()
+    await page.wait_for_url("**/keys")  # This also waits for the script, which sends the choice.
     await page.get_by_role("combobox", name="Namespace").select_option("cache/1")
     await page.wait_for_url("**/ns/cache/1/keys")
     await expect(page.get_by_role("link", name="inside")).to_be_visible()

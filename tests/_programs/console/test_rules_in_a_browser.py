@@ -444,6 +444,7 @@ async def test_rules_survive_explain(visit: Visit, local: KV, after_an_error: bo
     await expect(page.get_by_label("One user id")).to_have_value("ann\nbob")
     await button(page, "Save").click()
     await expect(page.get_by_text("The rules were saved")).to_be_visible()
+    await page.wait_for_load_state()  # The script deletes the draft.
     assert await page.evaluate("sessionStorage.length") == 0
 
 
@@ -454,6 +455,7 @@ async def test_a_merged_value_survives_a_reload(visit: Visit, local: KV) -> None
     await local.put("a", 3)
     await button(page, "Save").click()
     await expect(button(page, "Overwrite")).to_be_visible()
+    await page.wait_for_load_state()  # A user sees the page only after its script has run.
     await page.get_by_label("Value").fill("225")
     await page.reload()
     await expect(page.get_by_label("Value")).to_have_value("225")

@@ -97,7 +97,11 @@ async def test_a_node_warns_if_others_can_use_it(
     config = config_at(tmp_path / "n1", port, **settings)
     security = Security(certificates.tls() if tls else None)
     async with serving(config, security), ClusterAdmin([address], security=security) as admin:
-        warnings = list((await admin.status(address)).security_warnings)
+        # Until it has applied an entry, a node does not know the rules of its cluster.
+        async with asyncio.timeout(DEADLINE_SECONDS):
+            while not (status := await admin.status(address)).applied_index:  # noqa: ASYNC110 - the node has no event
+                await asyncio.sleep(0.01)
+    warnings = list(status.security_warnings)
     assert len(warnings) == len(expected)
     assert all(part in warning for part, warning in zip(expected, warnings, strict=True))
 
