@@ -287,6 +287,27 @@ def test_a_subclass_can_load_a_session_from_another_engine() -> None:
     assert session["theme"] == "dark"
 
 
+@pytest.mark.parametrize("creates", [False, True])
+def test_a_subclass_can_fall_back_to_another_engine(creates: bool) -> None:
+    old = "k" * 32
+
+    class FallingBack(SessionStore):
+        def load(self):
+            key, data = self.session_key, super().load()
+            if not data and key == old:
+                data = {"theme": "dark"}
+                if creates:
+                    self.create()
+            return data
+
+    assert FallingBack(old).load() == {"theme": "dark"}
+    session = FallingBack(old)
+    assert session.session_key == old
+    session["cart"] = "pen"
+    session.save()
+    assert SessionStore(session.session_key).load() == {"theme": "dark", "cart": "pen"}
+
+
 class Cart:
     """It is not equal to its copy."""
 

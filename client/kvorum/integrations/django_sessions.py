@@ -95,7 +95,8 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
         self._move: _Move | None = None
         # The settings for tests often have another backend.
         self._is_ours = isinstance(self._cache, KvorumCache)
-        self._is_unchecked = self._is_ours
+        # The `load` of a subclass may find a session elsewhere, and move it. It must run only once.
+        self._is_unchecked = self._is_ours and type(self).load is SessionStore.load
         """The session was never loaded. `accessed` cannot tell, as django-structlog resets it."""
         self._ignores_errors = self._is_ours and self._cache.ignores_errors
         if self._ignores_errors:
@@ -104,7 +105,7 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
     @property
     def session_key(self) -> str | None:
         if self._is_unchecked and self._session_key and not self.accessed:
-            self._is_unchecked = False  # A subclass or a filter of the log may ask meanwhile.
+            self._is_unchecked = False  # A filter of the log may ask meanwhile.
             try:
                 self.load()  # The first use of the data loads it again, as if nobody had asked.
             except BaseException:
