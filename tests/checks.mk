@@ -63,7 +63,7 @@ test-lowest:
 	sed -n 's/^ *"\([A-Za-z0-9_.-]*\)>=\([0-9.]*\).*/\1==\2/p' pyproject.toml > $(LOWEST)/constraints.txt
 	$(LOWEST)/bin/python -m pip install --quiet uv
 	$(LOWEST)/bin/python -m uv pip install --quiet --system-certs --python $(LOWEST) \
-		--constraint $(LOWEST)/constraints.txt --editable '.[test,reload,celery]' flask-login gevent
+		--constraint $(LOWEST)/constraints.txt --editable '.[test,reload,celery]' flask-login flower gevent
 	$(LOWEST)/bin/python -m pytest $(PYTEST_OPTIONS) -W ignore $(LOWEST_TESTS)
 
 PYTHON_3_15 := $(VENV)/python-3.15/bin/python
