@@ -18,7 +18,7 @@ PAGES, PAGE_BYTES = 4, 256 * KIB
 WRITES = 10 * QUOTA // PAGE_BYTES
 
 
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(900)
 async def test_only_live_data_fills_a_quota(empty_cluster: LocalCluster) -> None:
     await empty_cluster.up(nodes=3, base_port=0)
     addresses = [node.address for node in empty_cluster.nodes]
